@@ -11,8 +11,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use muster_cluster::job::Override;
 use muster_cluster::job::spec::WorkersSpec;
+use muster_cluster::job::{Override, keys};
 use muster_job::{JobFile, PreparedJob, model_at_path, read_text};
 use muster_runs::project::claim::Claim;
 use muster_runs::request::JobRequest;
@@ -177,7 +177,7 @@ pub(crate) fn prepare_text(
     if let Some(interval) = &arguments.checkpoint_every {
         overrides.push(Override::for_flag(
             "--checkpoint-every",
-            "checkpoint.every",
+            keys::checkpoint::EVERY,
             interval,
         ));
     }
@@ -205,15 +205,7 @@ pub(crate) fn prepare_text(
         is_named,
         array_index: arguments.array_index,
     };
-    let mut job = match resume(&earlier, arguments, runs_dir) {
-        Ok(Some(job)) => job,
-        Ok(None) => checked.prepare()?,
-        Err(failure) => {
-            // An error in the job comes before one of its cluster.
-            checked.prepare()?;
-            return Err(failure);
-        }
-    };
+    let mut job = prepare_or_resume(&earlier, arguments, runs_dir)?;
     if arguments.is_standalone {
         image::check_local_runtime(&job.spec)?;
     }
@@ -223,7 +215,7 @@ pub(crate) fn prepare_text(
         job.notices.insert(0, notice);
     }
     if arguments.generated.is_some() {
-        let command = job.spec.table().strings("program.command");
+        let command = job.spec.table().strings(keys::program::COMMAND);
         claim = Claim::of_command(base_dir, &command.unwrap_or_default());
     }
     Ok(JobRequest {
@@ -239,13 +231,37 @@ pub(crate) fn prepare_text(
     })
 }
 
-/// Prepares a job that continues a run with an earlier parser. Returns `None` for any other job.
+/// Prepares a job, with the parser and the encoding of the run that it continues.
+fn prepare_or_resume(
+    earlier: &EarlierRun<'_>,
+    arguments: &JobArguments,
+    runs_dir: &Path,
+) -> Result<PreparedJob, Failure> {
+    let prepare = || earlier.job.clone().prepare().map_err(Failure::from);
+    if earlier.job.has_default_parser() {
+        return match resume(earlier, arguments, runs_dir) {
+            Ok(Some(job)) => Ok(job),
+            Ok(None) => prepare(),
+            // An error in the job comes before one of its cluster.
+            Err(failure) => prepare().and(Err(failure)),
+        };
+    }
+    match prepare() {
+        Err(failure) if earlier.job.has_default_encoding() => {
+            let resumed = resume(earlier, arguments, runs_dir);
+            resumed.ok().flatten().ok_or(failure)
+        }
+        prepared => prepared,
+    }
+}
+
+/// Prepares a job that needs the data settings of its earlier run. Returns `None` for any other.
 fn resume(
     earlier: &EarlierRun<'_>,
     arguments: &JobArguments,
     runs_dir: &Path,
 ) -> Result<Option<PreparedJob>, Failure> {
-    if arguments.fresh || !earlier.job.has_default_parser() {
+    if arguments.fresh {
         return Ok(None);
     }
     if let Some(destination) = &arguments.destination {
@@ -269,7 +285,7 @@ pub(crate) fn prepare_program(
     let job = file.check(model_at_path)?.prepare()?;
     image::check_local_runtime(&job.spec)?;
     job.notices.iter().for_each(|notice| eprint_line(notice));
-    let command = job.spec.table().strings("program.command");
+    let command = job.spec.table().strings(keys::program::COMMAND);
     Ok(JobRequest {
         claim: Claim::of_command(folder, &command.unwrap_or_default()),
         job,

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use muster_cluster::job::JobKind;
+use muster_cluster::job::{JobKind, keys};
 use muster_data::{DataSpec, Objective};
 use muster_local::local_job::{LocalJob, MAX_DETECT_MS, RunOptions};
 use muster_local::tasks::{DEFAULT_JOIN_TIMEOUT, TaskOptions};
@@ -126,7 +126,7 @@ fn reporter(job: &LocalJob<'_>) -> Reporter {
         JobKind::Run | JobKind::Groups => EventFormatter::for_attached_program(),
         JobKind::BuiltIn => EventFormatter::with_classes(data.map_or(0, |data| data.num_classes)),
     };
-    let command = job.request.job.spec.table().strings("program.command");
+    let command = job.request.job.spec.table().strings(keys::program::COMMAND);
     formatter.is_help_request = command.is_ok_and(|words| words.iter().any(|it| it == "--help"));
     formatter.resume_advice = job.request.branch.as_ref().map(|it| it.resume_advice());
     let default_state = std::env::var_os("MUSTER_STATE").map(PathBuf::from);

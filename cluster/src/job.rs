@@ -9,19 +9,22 @@
 //! ```
 //!
 //! A [`schema`] lists the [`key`]s that a job file accepts. Each part of Muster adds its keys to
-//! the schema. This crate defines only the control plane's keys and knows nothing about models,
-//! optimizers or data formats. It opens no files: the caller supplies the text.
+//! the schema. This crate declares the [`keys`] of the control plane and of programs, and knows
+//! nothing about models, optimizers or data formats. It opens no files: the caller supplies the text.
 
 pub mod arguments;
 mod checkpoint;
+mod choices;
 pub(crate) mod closest_match;
 pub mod draft;
 pub(crate) mod error;
 mod groups;
 pub(crate) mod inputs;
 pub mod key;
+pub mod keys;
 mod kind;
 mod kind_guess;
+mod limits;
 pub(crate) mod lookalikes;
 pub mod program_settings;
 pub mod queue;
@@ -35,9 +38,11 @@ pub mod string_list;
 pub mod table;
 #[cfg(test)]
 mod tests;
+mod typed_key;
 mod values;
 pub mod variables;
 
+pub use choices::{Reduction, StateLocation};
 pub use draft::{JobDraft, Override, is_url};
 pub use error::Error;
 pub use groups::GroupSpec;
@@ -50,3 +55,4 @@ pub use resources::{Capacity, Resources};
 pub use schema::{Alternative, Choice, Schema, Section};
 pub use spec::{JobSpec, TrainingSettings};
 pub use table::{Change, Table, TableError};
+pub use typed_key::TypedKey;

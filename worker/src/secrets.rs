@@ -7,6 +7,7 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt as _;
 
 use muster_cluster::job::arguments;
+use muster_cluster::job::keys;
 use muster_cluster::job::secrets::{is_secret, pieces};
 use muster_proto::{convert, v1};
 use tokio::process::Command;
@@ -71,7 +72,7 @@ impl Recognized {
     fn in_assignment(assignment: &v1::Assignment) -> Self {
         let table = (assignment.job_spec.as_ref()).and_then(|job| job.table.clone());
         let table = table.map(convert::table_from_proto).unwrap_or_default();
-        let command = table.strings(arguments::KEY).unwrap_or_default();
+        let command = table.strings(keys::program::COMMAND).unwrap_or_default();
         let mut values = arguments::secret_values(&command);
         values.extend(table.secret_variables().into_iter().map(|(_, value)| value));
         Self(values)

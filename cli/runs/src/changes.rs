@@ -3,9 +3,8 @@
 //! A coordinator reports a change as text, with both values in TOML syntax. That text is part of the
 //! JSON output and of the ledger's hash, so it is reworded only here, for display.
 
+use muster_cluster::job::keys;
 use muster_cluster::job::string_list::parse_strings;
-
-const COMMAND_KEY: &str = "program.command";
 
 /// The wording of a change: `KEY`, `start`, the old value, `middle`, the new value, `end`.
 struct Wording {
@@ -93,7 +92,9 @@ fn reword<'a>(text: &'a str, wording: &Wording) -> Option<(String, &'a str)> {
     let (old, rest) = split_value(rest, wording.middle, wording.unset)?;
     let (new, rest) = split_value(rest, wording.end, wording.unset)?;
     let change = match (&old, &new) {
-        (Value::List(old), Value::List(new)) if key == COMMAND_KEY => describe_command(old, new),
+        (Value::List(old), Value::List(new)) if key == keys::program::COMMAND.path() => {
+            describe_command(old, new)
+        }
         _ => match (old.text(), new.text()) {
             (Some(old), Some(new)) => format!("{key} changed from {old} to {new}"),
             (None, Some(new)) => format!("{key} was set to {new}"),

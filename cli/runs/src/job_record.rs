@@ -23,7 +23,6 @@ use crate::input_record::{InputRecord, RecordStore};
 use crate::stored_run::StoredRun;
 
 pub use code::Code;
-pub use revisions::SKIPS_KEY;
 pub(crate) use revisions::Span;
 pub use steps::StepRecord;
 

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use muster_client::Client;
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_cluster::text::format_count;
 use muster_program::snapshot::name_some;
 use muster_proto::{convert, v1};
@@ -99,7 +99,7 @@ pub async fn collect(
     let spec = spec.and_then(Result::ok);
     let Some(folder) = spec
         .as_ref()
-        .and_then(|spec| spec.table().get("program.folder"))
+        .and_then(|spec| spec.table().get(keys::program::FOLDER))
     else {
         return Err(Failure::bad_input(format!(
             "job {job} runs no program, so it has no output files; use `muster export {job}` to \

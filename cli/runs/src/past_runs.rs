@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use muster_cluster::ids::JobName;
 use muster_cluster::job::is_url;
+use muster_cluster::job::keys;
 use muster_proto::event::{Event, EventKind};
 use muster_proto::{JobState, v1};
 
@@ -130,7 +131,7 @@ fn last_checkpoint(lines: impl Iterator<Item = String>) -> Option<(PathBuf, u64)
 #[must_use]
 pub fn saved_shards(runs_dir: &Path, job: &str) -> Option<u32> {
     saved_settings(runs_dir, job)?
-        .get("train.logical_shards")?
+        .get(keys::train::LOGICAL_SHARDS.path())?
         .parse()
         .ok()
 }

@@ -1,9 +1,9 @@
 //! The options that run a job in a container image.
 
 use clap::Args;
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_program::container::{RUNTIME, has_runtime};
-use muster_program::jobs::{IMAGE_PATH, Mount};
+use muster_program::jobs::Mount;
 use muster_program::launch::request::EnvironmentRequest;
 use muster_storage::registry::ImageReference;
 
@@ -49,7 +49,7 @@ impl ImageOptions {
 
 /// Refuses a local run that would wait forever for a worker with the container runtime.
 pub(super) fn check_local_runtime(spec: &JobSpec) -> Result<(), Failure> {
-    if spec.table().get(IMAGE_PATH).is_none() || has_runtime() {
+    if spec.table().get(keys::program::IMAGE).is_none() || has_runtime() {
         return Ok(());
     }
     Err(Failure::bad_input(format!(

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::job::arguments;
+use muster_cluster::job::keys;
 use muster_inference::Score;
 use muster_proto::JobState;
 use muster_runs::settings::Settings;
@@ -99,7 +100,7 @@ pub(crate) fn differing_keys<'a>(
 pub(crate) fn cell(settings: &Settings, key: &str) -> String {
     let value = escape_control_chars(settings.get(key).map_or("", String::as_str));
     if value.chars().count() > MAX_VALUE_LEN {
-        if key == "data.reading" {
+        if key == keys::built_in::DATA_READING {
             // `data.reading` holds the detected parse settings. Its values share a long prefix, so show
             // a hash instead.
             format!("#{:08x}", crc32c::crc32c(value.as_bytes()))

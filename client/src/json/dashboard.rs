@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::arguments::{mask_command, mask_text, split_command};
-use muster_cluster::job::{JobKind, Table, source};
+use muster_cluster::job::{JobKind, Table, keys, source};
 use muster_proto::{convert, v1};
 use serde_json::{Value, json};
 
 use super::{job, job_summary, seconds};
 use crate::reasons::plain;
 
-const COMMAND_KEY: &str = "program.command";
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
 /// Returns [`job_summary`] with the name of the job's sweep, and its total running time.
@@ -69,12 +68,15 @@ pub fn mark_text(mark: &v1::Mark) -> String {
 pub fn job_settings(ledger: &v1::LedgerReply) -> Option<Value> {
     let spec = convert::job_from_proto(ledger.job_spec.clone()?).ok()?;
     let table = spec.table();
-    let command = table.strings(COMMAND_KEY).ok();
+    let command = table.strings(keys::program::COMMAND).ok();
     let command = command.as_deref().map(mask_command);
     let mut hyperparameters = masked_values(&table.settings());
     if let Some(command) = &command {
         // A JSON list of strings is also valid TOML.
-        hyperparameters.insert(COMMAND_KEY.to_owned(), json!(command).to_string());
+        hyperparameters.insert(
+            keys::program::COMMAND.to_string(),
+            json!(command).to_string(),
+        );
         split_command(&mut hyperparameters);
     }
     let kind = match spec.kind() {
@@ -94,7 +96,9 @@ pub fn job_settings(ledger: &v1::LedgerReply) -> Option<Value> {
 /// Returns a table's values, without the command and the source.
 fn masked_values(table: &Table) -> BTreeMap<String, String> {
     let entries = table.iter();
-    let shown = entries.filter(|(key, _)| *key != COMMAND_KEY && !key.starts_with(source::PREFIX));
+    let shown = entries.filter(|(key, _)| {
+        *key != keys::program::COMMAND.path() && !key.starts_with(source::PREFIX)
+    });
     let masked = shown.map(|(key, entry)| (key.to_owned(), mask_text(&entry.text)));
     masked.collect()
 }

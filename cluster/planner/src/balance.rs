@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use muster_cluster::job::{Reduction, keys};
 use muster_cluster::state::{ClusterState, Job, Phase, Placement};
 use muster_cluster::tree::{self, IndexRange};
 
@@ -100,7 +101,11 @@ impl Costs {
         };
         // The traffic of these jobs does not depend on the subtrees.
         let is_exempt = job.spec.workers.partition.is_partitioned()
-            || job.spec.work.table.get("train.reduction") == Some("fast");
+            || job
+                .spec
+                .work
+                .table
+                .is(keys::train::REDUCTION, Reduction::Fast);
         let machines = ranks.chunk_by(|a, b| is_exempt || host(a) == host(b));
         let mut costs = Self::without_waits(measured.collect(), machines.map(<[_]>::len).collect());
         let processes = |ranks: &[Placement]| ranks.iter().map(|it| it.process).collect::<Vec<_>>();

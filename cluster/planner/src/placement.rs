@@ -12,7 +12,7 @@ use muster_cluster::Timeouts;
 use muster_cluster::command::Command;
 use muster_cluster::device::{Device, NumericsClass};
 use muster_cluster::ids::{JobName, ProcessId, WorkerName};
-use muster_cluster::job::variables;
+use muster_cluster::job::keys;
 use muster_cluster::segment_assignment;
 use muster_cluster::state::{
     ClusterState, DeviceLocation, Job, Placement, StoredOutputs, SuspectShards, World,
@@ -193,7 +193,7 @@ pub(super) fn place_world(
         suspect_shards: request.suspect_shards,
         // Earlier builds reject such an entry, so set this only if it makes a difference.
         digests_variables: job.previous_settings.as_ref().is_some_and(|previous| {
-            previous.get(variables::KEY) != job.spec.table().get(variables::KEY)
+            previous.get(keys::program::VARIABLES) != job.spec.table().get(keys::program::VARIABLES)
         }),
     })
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::command::Command;
 use muster_cluster::ids::WorkerName;
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_cluster::state::{AutoDrain, ClusterState, Job, Node, Outcome, OutcomeKind};
 
 use super::observed::Observed;
@@ -343,8 +343,12 @@ impl CommandKey {
             Some(array) => vec![array.to_string()],
             None => {
                 let text = |key| spec.table().get(key).unwrap_or_default();
-                let folder = (spec.inputs().next().is_none()).then(|| text("program.folder"));
-                let settings = [spec.work.identity.as_str(), text("program.command")];
+                let folder =
+                    (spec.inputs().next().is_none()).then(|| text(keys::program::FOLDER.path()));
+                let settings = [
+                    spec.work.identity.as_str(),
+                    text(keys::program::COMMAND.path()),
+                ];
                 let parts = settings.into_iter().chain(folder).chain(spec.inputs());
                 parts.map(str::to_owned).collect()
             }

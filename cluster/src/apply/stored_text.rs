@@ -7,8 +7,8 @@
 //! `digests_variables` of `Command::StartWorld`. Nothing here uses a `Display` implementation, so
 //! that error messages can be reworded freely.
 
-use crate::job::Change;
 use crate::job::table::Entry;
+use crate::job::{Change, keys};
 
 /// The outcome's reason for a job that was stopped while it was queued.
 pub(super) const STOPPED_WHILE_QUEUED: &str = "it had no world";
@@ -50,11 +50,11 @@ fn describe(change: &Change) -> String {
         entry.map_or("not set", |entry| &entry.text)
     }
     match change.key.as_str() {
-        "data.digest" => "the data file changed since the job began".to_owned(),
-        "model.from_digest" => {
+        keys::built_in::DATA_DIGEST => "the data file changed since the job began".to_owned(),
+        keys::built_in::MODEL_DIGEST => {
             "the model of model.from is another one than when the job began".to_owned()
         }
-        "data.reading" => "the data file is read in another way now".to_owned(),
+        keys::built_in::DATA_READING => "the data file is read in another way now".to_owned(),
         key => {
             let old = value(change.old.as_ref());
             let new = value(change.new.as_ref());

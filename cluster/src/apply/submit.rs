@@ -15,7 +15,8 @@ use crate::access::{Actor, JobSecrets};
 use crate::command::{JobUpdate, Submission};
 use crate::ids::{Generation, History, ProcessId, Step};
 use crate::job::JobSpec;
-use crate::job::spec::{CheckpointInterval, ENCRYPT_PATH, StopSpec, WorkersSpec};
+use crate::job::keys;
+use crate::job::spec::{CheckpointInterval, StopSpec, WorkersSpec};
 use crate::job::table::{Change, Table};
 use crate::state::{
     ClusterState, EarlierFolders, FoundCheckpoints, Job, JobOutputs, OutcomeKind, Phase, QueueState,
@@ -172,7 +173,7 @@ impl ClusterState {
                     // The ranks stopped early, and only they can tell whether training would
                     // continue with different settings. A user program may have changed its
                     // settings in its own code.
-                    _ => changes.is_empty() && spec.table().get("program.command").is_none(),
+                    _ => changes.is_empty() && spec.table().get(keys::program::COMMAND).is_none(),
                 }
                 && !job.manifests.is_empty()
             {
@@ -232,9 +233,11 @@ fn resubmit_running(job: &mut Job, spec: &JobSpec, changes: Vec<Change>) -> Comm
 
 /// Returns the change from an unencrypted job to one with the table `new`.
 fn encryption_change(new: &Table) -> Change {
-    let entry = new.iter().find(|(key, _)| *key == ENCRYPT_PATH);
+    let entry = new
+        .iter()
+        .find(|(key, _)| *key == keys::workers::ENCRYPT.path());
     Change {
-        key: ENCRYPT_PATH.to_owned(),
+        key: keys::workers::ENCRYPT.to_string(),
         old: None,
         new: entry.map(|(_, entry)| entry.clone()),
     }

@@ -6,20 +6,20 @@ mod masking;
 use std::collections::BTreeMap;
 
 pub use self::masking::{digest_secrets, mask_command, mask_text, secret_values, with_digests};
+use super::keys;
 use super::string_list::parse_strings;
 
 /// The values of a job's settings, by key.
 type Settings = BTreeMap<String, String>;
-
-/// The job file key.
-pub const KEY: &str = "program.command";
 
 /// The start of the keys for words that belong to no option.
 const POSITION_PREFIX: &str = "ARG ";
 
 /// Replaces the command with one entry for each option, assignment and other word.
 pub fn split_command(settings: &mut Settings) {
-    let command = settings.remove(KEY).unwrap_or_default();
+    let command = settings
+        .remove(keys::program::COMMAND.path())
+        .unwrap_or_default();
     let command = parse_strings(&command).unwrap_or_default();
     let mut option = None;
     let mut positions = 0..;
@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn each_style_of_argument_gets_a_key() {
         let command = r#"["python", "a.py", "--bias", "-1e-3", "--sizes", "8", "4", "--amp", "--lr=0.1", "x", "net.depth=2"]"#;
-        let mut settings = Settings::from([(KEY.to_owned(), command.to_owned())]);
+        let mut settings =
+            Settings::from([(keys::program::COMMAND.to_string(), command.to_owned())]);
         split_command(&mut settings);
         let entries = Vec::from_iter(settings.iter().map(|(key, text)| format!("{key}: {text}")));
         assert_eq!(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use super::key::{Key, Kind};
+use super::keys;
 use super::resolve::Resolved;
 use super::spec::MAX_STEPS;
 use super::table::TableError;
@@ -38,29 +38,6 @@ pub enum CheckpointInterval {
     Milliseconds(u64),
 }
 
-pub(super) const KEYS: [Key; 5] = [
-    Key::of("folder", Kind::Path, "\"checkpoints\"")
-        .optional()
-        .about(
-            "Checkpoint folder, relative to this file, or a URL such as s3://bucket/runs, with one \
-             subfolder per job; default: inside the state folder.",
-        ),
-    Key::of("every", Kind::TextOrNumber, "\"5m\"").optional().about(
-        "Checkpoint interval, as a duration or a number of steps; a checkpoint is also saved at \
-         the end; default: \"5m\", or the interval that a resumed job had.",
-    ),
-    Key::integer("every_steps", 1, MAX_STEPS, "100")
-        .optional()
-        .about("Checkpoint interval in steps; an alternative to every."),
-    Key::integer("keep", 1, 1000, "3")
-        .default_to_example()
-        .about("Number of most recent checkpoints to keep."),
-    Key::integer("keep_every", 0, MAX_STEPS, "1000").optional().about(
-        "Also save and keep a checkpoint every this many steps (the latest 100), for replay, \
-         rewind and fork; default: 0 (none), or the value that a resumed job had.",
-    ),
-];
-
 impl CheckpointSpec {
     /// Returns the interval that applies.
     #[must_use]
@@ -90,17 +67,21 @@ impl CheckpointSpec {
 
     /// Reads the section, and records an error for an invalid interval.
     pub(super) fn read(resolved: &mut Resolved<'_>) -> Result<Self, TableError> {
-        let every = parse(resolved, "checkpoint.every", CheckpointInterval::from_str);
-        let steps: Option<u64> = resolved.table.optional("checkpoint.every_steps")?;
+        let every = parse(
+            resolved,
+            keys::checkpoint::EVERY,
+            CheckpointInterval::from_str,
+        );
+        let steps = resolved.table.optional(keys::checkpoint::EVERY_STEPS)?;
         if every.is_some() && steps.is_some() {
             let message = "every and every_steps both set the checkpoint interval; keep one";
-            resolved.refuse("checkpoint.every", message);
+            resolved.refuse(keys::checkpoint::EVERY, message);
         }
         Ok(Self {
-            folder: resolved.table.get("checkpoint.folder").map(PathBuf::from),
+            folder: resolved.table.optional(keys::checkpoint::FOLDER)?,
             every: every.or(steps.map(CheckpointInterval::Steps)),
-            keep: resolved.table.value("checkpoint.keep")?,
-            keep_every: resolved.table.optional("checkpoint.keep_every")?,
+            keep: resolved.table.value(keys::checkpoint::KEEP)?,
+            keep_every: resolved.table.optional(keys::checkpoint::KEEP_EVERY)?,
         })
     }
 }

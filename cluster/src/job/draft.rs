@@ -188,7 +188,7 @@ impl JobDraft {
 
     /// Returns the string value of a key, as written.
     #[must_use]
-    pub fn text(&self, path: &str) -> Option<&str> {
+    pub fn text(&self, path: impl AsRef<str>) -> Option<&str> {
         match self.value(path) {
             Some(Value::Text(text)) => Some(text),
             _ => None,
@@ -197,13 +197,14 @@ impl JobDraft {
 
     /// Returns the value of a key, as written.
     #[must_use]
-    pub fn value(&self, path: &str) -> Option<&Value> {
-        self.values.get(path).map(|located| &located.value)
+    pub fn value(&self, path: impl AsRef<str>) -> Option<&Value> {
+        self.values.get(path.as_ref()).map(|located| &located.value)
     }
 
     /// Returns the location of `path`, falling back to its section header and then to the file.
     #[must_use]
-    pub fn location(&self, path: &str) -> String {
+    pub fn location(&self, path: impl AsRef<str>) -> String {
+        let path = path.as_ref();
         let section = path.split_once('.').map_or("", |(section, _)| section);
         let located = self.values.get(path).map(|located| &located.location);
         located

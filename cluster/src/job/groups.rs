@@ -3,6 +3,7 @@
 //! With groups of size K, ranks `g * K..(g + 1) * K` of a world are group `g`. Any remaining ranks
 //! are idle. The settings stay in the job's table.
 
+use super::keys;
 use super::spec::{JobSpec, MAX_SHARDS};
 use super::table::Table;
 
@@ -25,9 +26,9 @@ impl GroupSpec {
     pub fn from_table(table: &Table) -> Option<Self> {
         Some(Self {
             size: table.group_size().filter(|size| *size > 0)?,
-            has_shadows: table.get("program.shadows") != Some("false"),
-            is_elastic: table.get("program.elastic_group") == Some("true"),
-            has_strict_order: table.get("program.strict_reduction_order") == Some("true"),
+            has_shadows: !table.is(keys::program::SHADOWS, false),
+            is_elastic: table.is(keys::program::ELASTIC_GROUP, true),
+            has_strict_order: table.is(keys::program::STRICT_REDUCTION_ORDER, true),
         })
     }
 

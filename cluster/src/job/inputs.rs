@@ -12,8 +12,8 @@ const MAX_INPUTS: usize = 16;
 impl JobSpec {
     /// Returns the BLAKE3 hash, in hex, of the file that was uploaded for a job key.
     #[must_use]
-    pub fn input(&self, key: &str) -> Option<&str> {
-        self.table().get(&format!("{PREFIX}{key}"))
+    pub fn input(&self, key: impl AsRef<str>) -> Option<&str> {
+        self.table().get([PREFIX, key.as_ref()].concat())
     }
 
     /// Iterates over the hashes of all uploaded files.

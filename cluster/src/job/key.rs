@@ -74,6 +74,8 @@ pub enum Affects {
 /// builder methods adjust it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Key {
+    /// The section and the name, such as `train.seed`.
+    pub path: &'static str,
     /// The key's name within its section.
     pub name: &'static str,
     /// The accepted values.
@@ -94,9 +96,14 @@ pub struct Key {
 }
 
 impl Key {
-    const fn new(name: &'static str, kind: Kind, example: &'static str) -> Self {
+    const fn new(path: &'static str, kind: Kind, example: &'static str) -> Self {
+        let mut start = path.len();
+        while start > 0 && path.as_bytes()[start - 1] != b'.' {
+            start -= 1;
+        }
         Self {
-            name,
+            path,
+            name: path.split_at(start).1,
             kind,
             default: Default::Required(example),
             about: "",
@@ -108,61 +115,61 @@ impl Key {
 
     /// Creates a key for an integer from `min` to `max`.
     #[must_use]
-    pub const fn integer(name: &'static str, min: u64, max: u64, example: &'static str) -> Self {
-        Self::new(name, Kind::Integer { min, max }, example)
+    pub const fn integer(path: &'static str, min: u64, max: u64, example: &'static str) -> Self {
+        Self::new(path, Kind::Integer { min, max }, example)
     }
 
     /// Creates a key for a number in a range.
     #[must_use]
     pub const fn number(
-        name: &'static str,
+        path: &'static str,
         low: Bound<f64>,
         high: Bound<f64>,
         example: &'static str,
     ) -> Self {
-        Self::new(name, Kind::Number { low, high }, example)
+        Self::new(path, Kind::Number { low, high }, example)
     }
 
     /// Creates a key for a number in `[0, 1)`, such as a dropout rate, a momentum or a moment
     /// decay.
     #[must_use]
-    pub const fn fraction(name: &'static str, example: &'static str) -> Self {
-        Self::number(name, Included(0.0), Excluded(1.0), example)
+    pub const fn fraction(path: &'static str, example: &'static str) -> Self {
+        Self::number(path, Included(0.0), Excluded(1.0), example)
     }
 
     /// Creates a key for a number that is used as an f32 divisor or threshold, and so must be
     /// neither zero nor infinite in f32.
     #[must_use]
-    pub const fn positive(name: &'static str, example: &'static str) -> Self {
-        Self::number(name, Included(1e-30), Included(1e30), example)
+    pub const fn positive(path: &'static str, example: &'static str) -> Self {
+        Self::number(path, Included(1e-30), Included(1e30), example)
     }
 
     /// Creates a key for an array of 1 to `max_len` integers, each from 1 to `max`.
     #[must_use]
     pub const fn integers(
-        name: &'static str,
+        path: &'static str,
         max_len: usize,
         max: u32,
         example: &'static str,
     ) -> Self {
-        Self::new(name, Kind::Integers { max_len, max }, example)
+        Self::new(path, Kind::Integers { max_len, max }, example)
     }
 
     /// Creates a key for one of `names`. `noun` is used in the message "unknown ...".
     #[must_use]
     pub const fn choice(
-        name: &'static str,
+        path: &'static str,
         noun: &'static str,
         names: &'static [&'static str],
         example: &'static str,
     ) -> Self {
-        Self::new(name, Kind::Choice { noun, names }, example)
+        Self::new(path, Kind::Choice { noun, names }, example)
     }
 
     /// Creates a key of any kind.
     #[must_use]
-    pub const fn of(name: &'static str, kind: Kind, example: &'static str) -> Self {
-        Self::new(name, kind, example)
+    pub const fn of(path: &'static str, kind: Kind, example: &'static str) -> Self {
+        Self::new(path, kind, example)
     }
 
     /// Sets the one-sentence description.

@@ -4,7 +4,8 @@
 //! The job's source records the guess. A correction yields the spec that the same command would have
 //! given with the right guess, once its program has chosen the number of shards.
 
-use super::program_settings::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, SHARDS_PATH, program_identity};
+use super::keys;
+use super::program_settings::{DEFAULT_SHARDS, program_identity};
 use super::source::Source;
 use super::{Affects, JobKind, JobSpec};
 use crate::device::DeviceSpec;
@@ -15,10 +16,6 @@ const GUESSED_KEY: &str = "has_guessed_kind";
 const REPORTED_KEY: &str = "reported_kind";
 const SCRIPT_MIN_RANKS_KEY: &str = "script_min_ranks";
 const RUN_STATE_LOCATION_KEY: &str = "run_state_location";
-
-const THREADS_PATH: &str = "program.threads";
-const RESTARTS_PATH: &str = "program.restarts";
-const STATE_LOCATION_PATH: &str = "program.state_location";
 
 /// The parts of a request that the spec of only one kind contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,8 +96,8 @@ impl JobSpec {
             Affects::Steps
         };
         let table = &mut self.work.table;
-        if let Some(threads) = table.remove(THREADS_PATH) {
-            table.set(THREADS_PATH, threads.text, threads_affect);
+        if let Some(threads) = table.remove(keys::program::THREADS) {
+            table.set(keys::program::THREADS, threads.text, threads_affect);
         }
         self.work.identity = program_identity(table);
         self
@@ -114,21 +111,25 @@ impl JobSpec {
         }
         let location = self.run_state_location();
         let table = &mut self.work.table;
-        table.set(AUTO_SHARDS_PATH, true, Affects::Nothing);
-        table.set(SHARDS_PATH, self.num_shards, Affects::State);
+        table.set(keys::train::AUTO_SHARDS, true, Affects::Nothing);
+        table.set(keys::train::LOGICAL_SHARDS, self.num_shards, Affects::State);
         if let Some(location) = location {
-            table.set(STATE_LOCATION_PATH, location, Affects::Nothing);
+            table.set(keys::program::STATE_LOCATION, location, Affects::Nothing);
         }
     }
 
     fn change_to_script(&mut self) {
-        let restarts = self.table().value(RESTARTS_PATH);
+        let restarts = self.table().value(keys::program::RESTARTS);
         self.restarts = Some(restarts.unwrap_or_default());
         self.num_shards = self.workers.max;
         if let Some(num_ranks) = self.script_min_ranks() {
             self.workers.min = num_ranks.min(self.workers.max);
         }
-        for path in [AUTO_SHARDS_PATH, SHARDS_PATH, STATE_LOCATION_PATH] {
+        for path in [
+            keys::train::AUTO_SHARDS.path(),
+            keys::train::LOGICAL_SHARDS.path(),
+            keys::program::STATE_LOCATION.path(),
+        ] {
             self.work.table.remove(path);
         }
     }

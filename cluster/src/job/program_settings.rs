@@ -1,15 +1,10 @@
 //! The settings that a program chooses in its own code, and that its job records before the first
 //! step. See ADR 59.
 
+use super::keys;
 use super::spec::MAX_SHARDS;
 use super::table::identity;
 use super::{Affects, JobSpec, Table, source};
-
-/// The key with the number of shards.
-pub const SHARDS_PATH: &str = "train.logical_shards";
-
-/// The key that lets the program replace that number.
-pub const AUTO_SHARDS_PATH: &str = "train.auto_shards";
 
 /// The default number of shards of a stored job that has not recorded one.
 pub const DEFAULT_SHARDS: u32 = 8;
@@ -36,7 +31,7 @@ impl JobSpec {
     /// Whether the job's first start decides the number of shards.
     #[must_use]
     pub fn has_auto_shards(&self) -> bool {
-        self.table().get(AUTO_SHARDS_PATH) == Some("true")
+        self.table().is(keys::train::AUTO_SHARDS, true)
     }
 
     /// Returns the recorded number of shards for a program that names none.
@@ -80,7 +75,9 @@ impl JobSpec {
         let max_ranks = groups.map_or(num_shards, |groups| groups.max_ranks(num_shards));
         self.workers.min = self.workers.min.min(max_ranks);
         self.workers.max = self.workers.max.min(max_ranks);
-        self.work.table.set(SHARDS_PATH, num_shards, Affects::State);
+        self.work
+            .table
+            .set(keys::train::LOGICAL_SHARDS, num_shards, Affects::State);
         self.work.identity = program_identity(&self.work.table);
         self
     }
@@ -95,7 +92,7 @@ impl JobSpec {
         ] {
             self = self.with_source_value(key, earlier.source_value(key));
         }
-        match earlier.value(SHARDS_PATH) {
+        match earlier.value(keys::train::LOGICAL_SHARDS) {
             Ok(num_shards) => self.with_program_shards(num_shards),
             Err(_) => self,
         }

@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use super::key::{Key, Kind};
+use super::keys;
 use super::resolve::Resolved;
 use super::resources::Resources;
 use super::values::{parse, parse_list};
+use crate::device::DeviceSpec;
 use crate::ids::JobName;
 use crate::quantity::parse_duration_ms;
 
+pub use super::limits::MAX_ARRAY_SIZE;
+
 /// Priorities range from the negative of this value to this value.
 pub const MAX_PRIORITY: i32 = 1_000;
-/// The maximum number of jobs in an array, and of dependencies of one job.
-pub const MAX_ARRAY_SIZE: u32 = 1_000;
 /// The maximum number of labels of a worker or a job.
 pub const MAX_LABELS: usize = 64;
 
@@ -77,64 +78,26 @@ impl Condition {
     }
 }
 
-pub(super) const KEYS: [Key; 11] = [
-    Key::of("priority", Kind::TextOrNumber, "10").optional().about(
-        "Priority from -1000 to 1000; a job goes before, shrinks and suspends jobs with a lower \
-         one; default: 0.",
-    ),
-    Key::of("team", Kind::Text, "\"vision\"")
-        .optional()
-        .about("Team whose quota and fair share the job uses; default: the user's team."),
-    Key::of("time_limit", Kind::Text, "\"2h\"").optional().about(
-        "Running time after which the job saves a checkpoint and stops; enables backfill; default: \
-         no limit.",
-    ),
-    Key::of("after", Kind::TextList, "[\"prepare\"]")
-        .optional()
-        .about("Jobs that must complete before this job starts."),
-    Key::of("after_failure", Kind::TextList, "[\"first-try\"]")
-        .optional()
-        .about("Jobs that must end without completing before this job starts."),
-    Key::of("after_any", Kind::TextList, "[\"nightly\"]")
-        .optional()
-        .about("Jobs that must end, in any way, before this job starts."),
-    Key::of("labels", Kind::TextList, "[\"zone=east\"]")
-        .optional()
-        .about("Labels that the job's workers must have (see `muster worker --label`)."),
-    Key::of("gpu_model", Kind::Text, "\"H100\"")
-        .optional()
-        .about("Text that the model name of the job's GPUs must contain, ignoring case."),
-    Key::of("hold", Kind::Flag, "false")
-        .default_to_example()
-        .about("Keep the job in the queue until `muster release`."),
-    Key::of("array", Kind::Text, "\"sweep\"")
-        .optional()
-        .about("Name of the job array that the job belongs to; set by `muster submit --array`."),
-    Key::integer("array_limit", 1, MAX_ARRAY_SIZE as u64, "4")
-        .optional()
-        .about("Maximum number of the array's jobs that run at the same time."),
-];
-
 impl QueueSpec {
     /// Reads the section, and records an error for each invalid value.
     pub(super) fn read(resolved: &mut Resolved<'_>) -> Self {
-        let priority = parse(resolved, "queue.priority", parse_priority);
+        let priority = parse(resolved, keys::queue::PRIORITY, parse_priority);
         let mut spec = Self {
             priority: priority.unwrap_or(0),
             resets_priority: priority == Some(0),
-            team: parse(resolved, "queue.team", parse_name).map(|name| name.to_string()),
-            time_limit_ms: parse(resolved, "queue.time_limit", parse_time_limit_ms),
-            gpu_model: parse(resolved, "queue.gpu_model", parse_gpu_model),
-            starts_held: resolved.table.get("queue.hold") == Some("true"),
-            array: parse(resolved, "queue.array", parse_name),
-            array_limit: resolved.table.value("queue.array_limit").ok(),
+            team: parse(resolved, keys::queue::TEAM, parse_name).map(|name| name.to_string()),
+            time_limit_ms: parse(resolved, keys::queue::TIME_LIMIT, parse_time_limit_ms),
+            gpu_model: parse(resolved, keys::queue::GPU_MODEL, parse_gpu_model),
+            starts_held: resolved.table.is(keys::queue::HOLD, true),
+            array: parse(resolved, keys::queue::ARRAY, parse_name),
+            array_limit: resolved.table.value(keys::queue::ARRAY_LIMIT).ok(),
             resources: Resources::read(resolved),
             ..Self::default()
         };
         for (path, condition) in [
-            ("queue.after", Condition::Success),
-            ("queue.after_failure", Condition::Failure),
-            ("queue.after_any", Condition::Any),
+            (keys::queue::AFTER, Condition::Success),
+            (keys::queue::AFTER_FAILURE, Condition::Failure),
+            (keys::queue::AFTER_ANY, Condition::Any),
         ] {
             for job in parse_list(resolved, path, MAX_ARRAY_SIZE as usize, parse_reference) {
                 let other = spec.after.insert(job.clone(), condition);
@@ -144,20 +107,20 @@ impl QueueSpec {
                 }
             }
         }
-        for (key, value) in parse_list(resolved, "queue.labels", MAX_LABELS, parse_label) {
+        for (key, value) in parse_list(resolved, keys::queue::LABELS, MAX_LABELS, parse_label) {
             let other = spec.labels.insert(key.clone(), value.clone());
             if other.is_some_and(|other| other != value) {
                 let message = format!("label {key} has two values, but a worker has one; keep one");
-                resolved.refuse("queue.labels", message);
+                resolved.refuse(keys::queue::LABELS, message);
             }
         }
-        if spec.gpu_model.is_some() && resolved.table.get("workers.device") == Some("cpu") {
+        if spec.gpu_model.is_some() && resolved.table.is(keys::workers::DEVICE, DeviceSpec::Cpu) {
             let message = "gpu_model requires GPUs; set workers.device = \"cuda\"";
-            resolved.refuse("queue.gpu_model", message);
+            resolved.refuse(keys::queue::GPU_MODEL, message);
         }
         if spec.array_limit.is_some() && spec.array.is_none() {
             let message = "array_limit requires an array; use `muster submit --array 0-9%2`";
-            resolved.refuse("queue.array_limit", message);
+            resolved.refuse(keys::queue::ARRAY_LIMIT, message);
         }
         spec
     }

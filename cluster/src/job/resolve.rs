@@ -11,6 +11,7 @@ use super::closest_match::closest_match;
 use super::draft::{JobDraft, Value, resolve_path};
 use super::error::{Error, quoted};
 use super::key::{Affects, Default, Key, Kind};
+use super::keys;
 use super::schema::{Choice, Schema, Section};
 use super::table::Table;
 use crate::device::DeviceSpec;
@@ -54,7 +55,7 @@ impl Resolved<'_> {
     }
 
     /// Records an error for an invalid or missing key.
-    pub fn refuse(&mut self, path: &str, message: impl fmt::Display) {
+    pub fn refuse(&mut self, path: impl AsRef<str>, message: impl fmt::Display) {
         self.error.push(&self.draft.location(path), message);
     }
 
@@ -81,14 +82,17 @@ struct Resolver<'a, 'b> {
 impl Resolver<'_, '_> {
     /// Derives `workers.device` from `workers.gpus`, before any other setting depends on it.
     fn derive_device(&mut self) {
-        let is_omitted = self.resolved.draft.value("workers.device").is_none();
+        let is_omitted = self.resolved.draft.value(keys::workers::DEVICE).is_none();
         let table = &mut self.resolved.table;
-        let device = match (table.get("workers.gpus"), table.get("workers.device")) {
+        let device = match (
+            table.get(keys::workers::GPUS),
+            table.get(keys::workers::DEVICE),
+        ) {
             (Some("0"), Some("auto")) => "cpu",
             (Some(gpus), _) if gpus != "0" && is_omitted => "cuda",
             _ => return,
         };
-        table.set("workers.device", device, Affects::Nothing);
+        table.set(keys::workers::DEVICE, device, Affects::Nothing);
     }
 
     fn section(&mut self, section: &Section) {
@@ -100,7 +104,7 @@ impl Resolver<'_, '_> {
         };
         let names: Vec<_> = choice.names().collect();
         self.key(section, &choice.key, &names);
-        let chosen = self.resolved.table.get(&section.path(choice.key.name));
+        let chosen = self.resolved.table.get(section.path(choice.key.name));
         let chosen = choice
             .alternatives
             .iter()

@@ -3,17 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use super::key::{Key, Kind};
+use super::keys;
 use super::resolve::Resolved;
 use super::values::{parse, parse_list};
+use crate::device::DeviceSpec;
 use crate::ids::WorkerName;
 use crate::quantity::{format_cpus, format_memory, parse_memory_bytes, parse_millicpus};
 use crate::text::format_count;
 
-/// The maximum number of GPUs of one process.
-pub const MAX_GPUS_PER_PROCESS: u32 = 64;
-/// The key that starts one process on each machine.
-pub const PER_NODE_PATH: &str = "workers.per_node";
+pub use super::limits::MAX_GPUS_PER_PROCESS;
+
 const MAX_EXCLUDED_WORKERS: usize = 1_000;
 
 /// The requests of each process of a job, and the job's restrictions on machines.
@@ -40,52 +39,35 @@ pub struct Capacity {
     pub memory_bytes: u64,
 }
 
-pub(super) const KEYS: [Key; 6] = [
-    Key::of("cpus", Kind::TextOrNumber, "2")
-        .optional()
-        .about("CPUs reserved for each rank, such as 0.5 or 4; default: the policy's, or none."),
-    Key::of("memory", Kind::Text, "\"4GiB\"")
-        .optional()
-        .about("Memory reserved for each rank, and its limit; default: the policy's, or none."),
-    Key::integer("gpus", 0, MAX_GPUS_PER_PROCESS as u64, "1")
-        .optional()
-        .about("GPUs of each process: 0 hides all GPUs, and more implies device = \"cuda\"."),
-    Key::of("single_machine", Kind::Flag, "true")
-        .optional()
-        .about("Run all ranks on one machine; default: false."),
-    Key::of("per_node", Kind::Flag, "true").optional().about(
-        "Start a program once on each machine, without torchrun's variables for ranks; min and max \
-         then count machines; default: false.",
-    ),
-    Key::of("exclude", Kind::TextList, "[\"worker-3\"]")
-        .optional()
-        .about("Workers that the job must not use."),
-];
-
 impl Resources {
     /// Reads the keys, and records an error for each invalid value.
     pub(super) fn read(resolved: &mut Resolved<'_>) -> Self {
-        let exclude = parse_list(resolved, "workers.exclude", MAX_EXCLUDED_WORKERS, |name| {
-            WorkerName::new(name).map_err(|_| "expected a worker's name from `muster nodes`")
-        });
-        let gpus: Option<u32> = resolved.table.value("workers.gpus").ok();
+        let exclude = parse_list(
+            resolved,
+            keys::workers::EXCLUDE,
+            MAX_EXCLUDED_WORKERS,
+            |name| {
+                WorkerName::new(name).map_err(|_| "expected a worker's name from `muster nodes`")
+            },
+        );
+        let gpus = resolved.table.value(keys::workers::GPUS).ok();
         if let Some(message) = gpus.and_then(|gpus| gpu_conflict(resolved, gpus)) {
-            resolved.refuse("workers.gpus", message);
+            resolved.refuse(keys::workers::GPUS, message);
         }
-        let single_machine = resolved.table.get("workers.single_machine") == Some("true");
-        let per_node = resolved.table.get(PER_NODE_PATH) == Some("true");
+        let single_machine = resolved.table.is(keys::workers::SINGLE_MACHINE, true);
+        let per_node = resolved.table.is(keys::workers::PER_NODE, true);
         if per_node && !resolved.table.has_program() {
             resolved.refuse(
-                PER_NODE_PATH,
+                keys::workers::PER_NODE,
                 "per_node applies only to a program; remove it",
             );
         } else if per_node && single_machine {
             let message = "per_node conflicts with single_machine; remove one of them";
-            resolved.refuse(PER_NODE_PATH, message);
+            resolved.refuse(keys::workers::PER_NODE, message);
         }
         Self {
-            millicpus: parse(resolved, "workers.cpus", parse_millicpus),
-            memory_bytes: parse(resolved, "workers.memory", parse_memory_bytes),
+            millicpus: parse(resolved, keys::workers::CPUS, parse_millicpus),
+            memory_bytes: parse(resolved, keys::workers::MEMORY, parse_memory_bytes),
             gpus,
             single_machine,
             per_node,
@@ -138,18 +120,19 @@ impl Resources {
 /// Returns an error message if the number of GPUs contradicts another key.
 fn gpu_conflict(resolved: &Resolved<'_>, gpus: u32) -> Option<String> {
     let table = &resolved.table;
-    let device = table.get("workers.device")?;
+    let device = table.value(keys::workers::DEVICE).ok()?;
     let matches_device = match gpus {
-        0 => device == "cpu",
-        1 => device != "cpu",
-        _ => device == "cuda",
+        0 => device == DeviceSpec::Cpu,
+        1 => device != DeviceSpec::Cpu,
+        _ => device == DeviceSpec::Cuda(None),
     };
     if !matches_device {
         return Some(format!(
-            "gpus = {gpus} conflicts with device = {device:?}; remove one of them"
+            "gpus = {gpus} conflicts with device = \"{device}\"; remove one of them"
         ));
     }
-    let has_one_gpu_per_rank = !table.has_program() || table.get("program.group_size").is_some();
+    let has_one_gpu_per_rank =
+        !table.has_program() || table.get(keys::program::GROUP_SIZE).is_some();
     (gpus > 1 && has_one_gpu_per_rank).then(|| {
         format!(
             "gpus = {gpus} is per process, but built-in models and replica groups use one GPU per \

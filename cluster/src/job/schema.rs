@@ -89,7 +89,7 @@ impl Section {
     pub fn complete(&self, table: &mut Table) {
         let choice = self.choice.iter();
         let chosen = choice.flat_map(|choice| {
-            let name = table.get(&self.path(choice.key.name)).map(str::to_owned);
+            let name = table.get(self.path(choice.key.name)).map(str::to_owned);
             let alternatives = choice.alternatives.iter();
             let selected =
                 alternatives.filter(move |alternative| Some(alternative.name) == name.as_deref());

@@ -49,7 +49,7 @@ impl Table {
     /// Returns one value of the source.
     #[must_use]
     pub fn source_value(&self, key: &str) -> Option<&str> {
-        self.get(&format!("{PREFIX}{key}"))
+        self.get(format!("{PREFIX}{key}"))
     }
 
     /// Returns the source. It is empty if an earlier release has submitted the job.
@@ -66,10 +66,10 @@ impl Table {
     #[must_use]
     pub fn with_source(mut self, source: &Source) -> Self {
         for key in self.source().keys() {
-            self.remove(&format!("{PREFIX}{key}"));
+            self.remove(format!("{PREFIX}{key}"));
         }
         for (key, text) in source {
-            self.set(&format!("{PREFIX}{key}"), text, Affects::Nothing);
+            self.set(format!("{PREFIX}{key}"), text, Affects::Nothing);
         }
         self
     }

@@ -2,29 +2,22 @@
 //!
 //! The training settings are a table that is opaque to the control plane ([`super::table`]).
 
-use super::checkpoint;
+use super::choices::StateLocation;
 use super::error::Error;
 use super::groups::GroupSpec;
 use super::key::{Affects, Key, Kind};
-use super::queue::{self, QueueSpec};
+use super::keys;
+use super::queue::QueueSpec;
 use super::resolve::Resolved;
-use super::resources::{self, Resources};
+use super::resources::Resources;
 use super::schema::Section;
 use super::table::{Table, TableError};
 use crate::ids::JobName;
 
 pub use super::checkpoint::{CheckpointInterval, CheckpointSpec};
+pub use super::choices::{Partition, Redundancy};
+pub use super::limits::{MAX_SHARDS, MAX_STAGES, MAX_STEPS};
 pub use crate::device::DeviceSpec;
-
-/// The maximum number of logical shards. It exceeds any cluster's device count.
-pub const MAX_SHARDS: u32 = 1 << 16;
-/// The maximum number of pipeline stages.
-pub const MAX_STAGES: u32 = 64;
-/// The maximum number of steps in a job, chosen so that sums of steps cannot overflow.
-pub const MAX_STEPS: u64 = 1_000_000_000_000;
-/// The key that encrypts the connections between ranks. Only the ranks interpret it, so it stays in
-/// the job's table if it is set.
-pub const ENCRYPT_PATH: &str = "workers.encrypt";
 
 /// A validated job.
 #[derive(Clone, Debug, PartialEq)]
@@ -72,7 +65,7 @@ impl JobSpec {
     /// Returns whether the job's ranks encrypt their TCP connections.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
-        self.table().get(ENCRYPT_PATH) == Some("true")
+        self.table().is(keys::workers::ENCRYPT, true)
     }
 }
 
@@ -113,83 +106,6 @@ pub struct WorkersSpec {
     pub device: DeviceSpec,
 }
 
-/// The number of ranks that hold each part of the optimizer state. It determines which failures a
-/// job survives without a checkpoint and how much memory a rank needs, but does not affect the
-/// results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Redundancy {
-    /// Every rank holds the entire state, so any surviving rank can continue.
-    Full,
-    /// Two ranks hold each segment (one of 32 slices of the state). The job continues as long as
-    /// one holder of each segment survives.
-    Shadow,
-    /// One rank holds each segment. After any rank failure, the job falls back to the last
-    /// checkpoint.
-    None,
-}
-
-/// The layout of a model's parameters across its ranks. It limits the model size, but does not
-/// affect the results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Partition {
-    /// Every rank holds all parameters (data parallelism).
-    Unpartitioned,
-    /// A rank holds only the parameters of its optimizer state segments, and fetches the others
-    /// while it computes with them (like ZeRO-3 or FSDP).
-    Segments,
-    /// Parameters are sharded as in `Segments`, and ranks form pipelines with this many stages.
-    /// `None` selects the fastest number of stages.
-    Stages(Option<u32>),
-    /// The fastest `Segments` or `Stages` layout that fits in memory, including single-stage
-    /// pipelines.
-    Auto,
-}
-
-const WORKERS_KEYS: [Key; 8] = [
-    Key::integer("min", 1, MAX_SHARDS as u64, "1")
-        .default_to_example()
-        .about("Minimum number of ranks; the job is elastic between min and max."),
-    Key::integer("max", 1, MAX_SHARDS as u64, "8")
-        .optional()
-        .about("Maximum number of data parallel or pipeline ranks; default: logical_shards."),
-    Key::integer("spares", 0, MAX_SHARDS as u64, "0")
-        .default_to_example()
-        .about("Number of hot spares: extra processes kept ready to replace failed ranks."),
-    Key::choice("redundancy", "redundancy", &Redundancy::NAMES, "\"full\"")
-        .default_to_example()
-        .about(
-            "Optimizer state sharding (like ZeRO-1): \"full\" replicates the state on all \
-             ranks, \"shadow\" stores each segment on two and \"none\" on one; default: \
-             \"shadow\" if the model is partitioned.",
-        ),
-    Key::choice("partition", "partition", &Partition::NAMES, "\"whole\"")
-        .default_to_example()
-        .about(
-            "Parallelism: \"whole\" replicates the model on each rank (data parallel), \
-             \"segments\" shards the parameters and fetches them layer by layer (like ZeRO-3 \
-             or FSDP), \"stages\" is pipeline parallel, and \"auto\" picks the fastest that \
-             fits in memory.",
-        ),
-    Key::integer("stages", 1, MAX_STAGES as u64, "2")
-        .optional()
-        .about(
-            "Number of pipeline stages (ranks per pipeline) with partition = \"stages\"; \
-             default: the fastest.",
-        ),
-    Key::of("device", Kind::Device, "\"cpu\"")
-        .default_to_example()
-        .about(
-            "Device of each rank: \"cpu\", \"cuda\" (any GPU), \"cuda:N\" (GPU N of each \
-         worker) or \"auto\" (GPUs if the cluster has enough).",
-        ),
-    Key::of("encrypt", Kind::Flag, "false")
-        .default_to_example()
-        .about(
-            "Encrypt the TCP connections between ranks, and avoid NCCL between machines; a \
-             torchrun-style script's own connections stay unencrypted.",
-        ),
-];
-
 /// Returns the top-level section of a job file.
 #[must_use]
 pub fn top_level() -> Section {
@@ -205,22 +121,19 @@ pub fn top_level() -> Section {
 /// Returns the job file sections that the control plane interprets itself.
 #[must_use]
 pub fn sections() -> [Section; 3] {
-    let section = |name, keys: &[Key]| Section {
+    let section = |name, list: &[Key]| Section {
         name,
         // Placement and storage settings do not affect the results.
-        keys: keys
+        keys: list
             .iter()
             .map(|key| key.affects(Affects::Nothing))
             .collect(),
         choice: None,
     };
     [
-        section(
-            "workers",
-            &[&WORKERS_KEYS[..], &resources::KEYS[..]].concat(),
-        ),
-        section("checkpoint", &checkpoint::KEYS),
-        section("queue", &queue::KEYS),
+        section("workers", keys::workers::KEYS),
+        section("checkpoint", keys::checkpoint::KEYS),
+        section("queue", keys::queue::KEYS),
     ]
 }
 
@@ -246,19 +159,19 @@ impl JobSpec {
                 format!("{error}; set a valid one, e.g. name = \"digits\""),
             );
         }
-        let partition = resolved.table.get("workers.partition");
-        let is_partitioned = partition != Some("whole");
-        let is_staged = partition == Some("stages");
-        if is_partitioned && resolved.draft().value("workers.redundancy").is_none() {
+        let partition = resolved.table.value(keys::workers::PARTITION);
+        let is_partitioned = partition != Ok(Partition::Unpartitioned);
+        let is_staged = partition == Ok(Partition::Stages(None));
+        if is_partitioned && resolved.draft().value(keys::workers::REDUNDANCY).is_none() {
             resolved.table.set(
-                "workers.redundancy",
+                keys::workers::REDUNDANCY,
                 Redundancy::Shadow.name(),
                 Affects::Nothing,
             );
         }
-        if !is_staged && resolved.table.get("workers.stages").is_some() {
+        if !is_staged && resolved.table.get(keys::workers::STAGES).is_some() {
             let message = "stages requires partition = \"stages\"; set that, or remove stages";
-            resolved.refuse("workers.stages", message);
+            resolved.refuse(keys::workers::STAGES, message);
         }
         let groups = GroupSpec::from_table(&resolved.table);
         let max_ranks = groups.map_or(num_shards, |groups| groups.max_ranks(num_shards));
@@ -271,17 +184,20 @@ impl JobSpec {
                      group needs a shard: lower max or raise logical_shards",
                     max.div_ceil(groups.size)
                 );
-                resolved.refuse("workers.max", message);
+                resolved.refuse(keys::workers::MAX, message);
             } else if *max > max_ranks {
                 let message = format!("max = {max} is more than logical_shards = {num_shards}");
                 let expected = "each rank needs a shard: lower max or raise logical_shards";
-                resolved.refuse("workers.max", format!("{message}; {expected}"));
+                resolved.refuse(keys::workers::MAX, format!("{message}; {expected}"));
             } else if min > max {
                 let message = format!("min = {min} is more than max = {max}");
-                resolved.refuse("workers.min", format!("{message}; lower min or raise max"));
+                resolved.refuse(
+                    keys::workers::MIN,
+                    format!("{message}; lower min or raise max"),
+                );
             }
             if let Some(problem) = workers.partition_error() {
-                resolved.refuse("workers.partition", problem);
+                resolved.refuse(keys::workers::PARTITION, problem);
             }
         }
         let checkpoint = CheckpointSpec::read(&mut resolved);
@@ -290,15 +206,15 @@ impl JobSpec {
         let invalid = |error: &dyn std::fmt::Display| Error::new("the job", error);
         let workers = workers.map_err(|error| invalid(&error))?;
         let checkpoint = checkpoint.map_err(|error| invalid(&error))?;
-        let is_encrypted = table.get(ENCRYPT_PATH) == Some("true");
+        let is_encrypted = table.is(keys::workers::ENCRYPT, true);
         table.remove("name");
         for section in sections() {
             for key in &section.keys {
-                table.remove(&section.path(key.name));
+                table.remove(section.path(key.name));
             }
         }
         if is_encrypted {
-            table.set(ENCRYPT_PATH, true, Affects::Nothing);
+            table.set(keys::workers::ENCRYPT, true, Affects::Nothing);
         }
         Ok(Self {
             name: name.map_err(|error| invalid(&error))?,
@@ -325,22 +241,22 @@ impl JobSpec {
     /// Returns whether the job's programs may keep their state and gradients on their devices.
     #[must_use]
     pub fn has_resident_state(&self) -> bool {
-        let location = self.work.table.get("program.state_location");
-        location.is_some_and(|location| location != "host") && self.groups().is_none()
+        let location = self.work.table.value(keys::program::STATE_LOCATION);
+        location.is_ok_and(|location| location != StateLocation::Host) && self.groups().is_none()
     }
 }
 
 impl WorkersSpec {
     fn from_table(table: &Table, max_ranks: u32) -> Result<Self, TableError> {
         Ok(Self {
-            min: table.value("workers.min")?,
-            max: table.optional("workers.max")?.unwrap_or(max_ranks),
-            spares: table.value("workers.spares")?,
-            redundancy: table.value("workers.redundancy")?,
+            min: table.value(keys::workers::MIN)?,
+            max: table.optional(keys::workers::MAX)?.unwrap_or(max_ranks),
+            spares: table.value(keys::workers::SPARES)?,
+            redundancy: table.value(keys::workers::REDUNDANCY)?,
             partition: table
-                .value::<Partition>("workers.partition")?
-                .with_stages(table.optional("workers.stages")?),
-            device: table.value("workers.device")?,
+                .value(keys::workers::PARTITION)?
+                .with_stages(table.optional(keys::workers::STAGES)?),
+            device: table.value(keys::workers::DEVICE)?,
         })
     }
 
@@ -363,99 +279,9 @@ impl StopSpec {
     /// # Errors
     /// Returns an error if neither key has a valid value.
     pub fn from_table(table: &Table) -> Result<Self, TableError> {
-        match table.optional("train.steps")? {
+        match table.optional(keys::built_in::STEPS)? {
             Some(steps) => Ok(Self::Steps(steps)),
-            None => table.value("train.epochs").map(Self::Epochs),
+            None => table.value(keys::built_in::EPOCHS).map(Self::Epochs),
         }
-    }
-}
-
-impl Redundancy {
-    /// The names used in job files.
-    pub const NAMES: [&'static str; 3] = ["full", "shadow", "none"];
-
-    /// Returns the name used in job files.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Redundancy::Full => "full",
-            Redundancy::Shadow => "shadow",
-            Redundancy::None => "none",
-        }
-    }
-
-    /// Returns whether the optimizer state is sharded into segments instead of replicated.
-    #[must_use]
-    pub fn shards_optimizer_state(self) -> bool {
-        self != Redundancy::Full
-    }
-}
-
-impl Partition {
-    /// The names used in job files.
-    pub const NAMES: [&'static str; 4] = ["whole", "segments", "stages", "auto"];
-
-    /// Returns the name used in job files.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Partition::Unpartitioned => "whole",
-            Partition::Segments => "segments",
-            Partition::Stages(_) => "stages",
-            Partition::Auto => "auto",
-        }
-    }
-
-    /// Returns whether each rank holds only the parameters of its own segments.
-    #[must_use]
-    pub fn is_partitioned(self) -> bool {
-        self != Partition::Unpartitioned
-    }
-
-    /// Returns the requested number of stages, if any.
-    #[must_use]
-    pub fn stages(self) -> Option<u32> {
-        match self {
-            Partition::Stages(stages) => stages,
-            _ => None,
-        }
-    }
-
-    /// Sets the number of stages. Has no effect on variants other than `Stages`.
-    #[must_use]
-    pub fn with_stages(self, stages: Option<u32>) -> Self {
-        match self {
-            Partition::Stages(_) => Partition::Stages(stages),
-            other => other,
-        }
-    }
-}
-
-impl std::str::FromStr for Partition {
-    type Err = ();
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let variants = [
-            Partition::Unpartitioned,
-            Partition::Segments,
-            Partition::Stages(None),
-            Partition::Auto,
-        ];
-        variants
-            .into_iter()
-            .find(|variant| variant.name() == name)
-            .ok_or(())
-    }
-}
-
-impl std::str::FromStr for Redundancy {
-    type Err = ();
-
-    fn from_str(name: &str) -> Result<Self, Self::Err> {
-        let variants = [Redundancy::Full, Redundancy::Shadow, Redundancy::None];
-        variants
-            .into_iter()
-            .find(|variant| variant.name() == name)
-            .ok_or(())
     }
 }

@@ -8,22 +8,20 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::key::Affects;
+use super::keys::built_in::{DATA_DIGEST, DATA_READING, MODEL_DIGEST};
+use super::keys::program::{COMMAND, GROUP_SIZE, VARIABLES};
 use super::secrets::is_secret;
 use super::string_list::parse_strings;
+use super::typed_key::{Typed, TypedKey};
 use super::{arguments, variables};
-
-/// The key that only the job of a user's program has.
-const PROGRAM_KEY: &str = arguments::KEY;
-/// The key that only a job with replica groups has.
-const GROUP_SIZE_KEY: &str = "program.group_size";
 
 /// Values by key, such as `model.layers`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
     entries: BTreeMap<String, Entry>,
-    /// Whether [`PROGRAM_KEY`] is set. The planner asks this for every open job in every pass.
+    /// Whether [`COMMAND`] is set. The planner asks this for every open job in every pass.
     has_program: bool,
-    /// The parsed value of [`GROUP_SIZE_KEY`], for the same reason.
+    /// The parsed value of [`GROUP_SIZE`], for the same reason.
     group_size: Option<u32>,
 }
 
@@ -62,13 +60,14 @@ pub struct Change {
 
 impl Table {
     /// Sets a key.
-    pub fn set(&mut self, key: &str, text: impl fmt::Display, affects: Affects) {
+    pub fn set(&mut self, key: impl AsRef<str>, text: impl fmt::Display, affects: Affects) {
+        let key = key.as_ref();
         let text = text.to_string();
-        if key == GROUP_SIZE_KEY {
+        if key == GROUP_SIZE.path() {
             self.group_size = text.parse().ok();
         }
         self.entries.insert(key.to_owned(), Entry { text, affects });
-        self.has_program |= key == PROGRAM_KEY;
+        self.has_program |= key == COMMAND.path();
     }
 
     pub(super) fn has_program(&self) -> bool {
@@ -81,14 +80,22 @@ impl Table {
 
     /// Returns the text of a key, if it applies.
     #[must_use]
-    pub fn get(&self, key: &str) -> Option<&str> {
-        self.entries.get(key).map(|entry| entry.text.as_str())
+    pub fn get(&self, key: impl AsRef<str>) -> Option<&str> {
+        let entry = self.entries.get(key.as_ref())?;
+        Some(&entry.text)
+    }
+
+    /// Returns whether a key is set to `value`.
+    #[must_use]
+    pub fn is<T: FromStr + PartialEq>(&self, key: TypedKey<T>, value: T) -> bool {
+        self.optional(key) == Ok(Some(value))
     }
 
     /// Removes a key.
-    pub fn remove(&mut self, key: &str) -> Option<Entry> {
-        self.has_program &= key != PROGRAM_KEY;
-        if key == GROUP_SIZE_KEY {
+    pub fn remove(&mut self, key: impl AsRef<str>) -> Option<Entry> {
+        let key = key.as_ref();
+        self.has_program &= key != COMMAND.path();
+        if key == GROUP_SIZE.path() {
             self.group_size = None;
         }
         self.entries.remove(key)
@@ -105,8 +112,8 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing.
-    pub fn text(&self, key: &str) -> Result<&str, TableError> {
-        self.get(key)
+    pub fn text(&self, key: impl AsRef<str>) -> Result<&str, TableError> {
+        self.get(&key)
             .ok_or_else(|| TableError::new(key, None, "a value"))
     }
 
@@ -114,7 +121,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or its text does not parse as `T`.
-    pub fn value<T: FromStr>(&self, key: &str) -> Result<T, TableError> {
+    pub fn value<T: FromStr>(&self, key: impl Typed<T>) -> Result<T, TableError> {
         let text = self.text(key)?;
         let value = text.parse();
         value.map_err(|_| TableError::new(key, Some(text), "a value of another type"))
@@ -124,7 +131,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the text does not parse as `T`.
-    pub fn optional<T: FromStr>(&self, key: &str) -> Result<Option<T>, TableError> {
+    pub fn optional<T: FromStr>(&self, key: impl Typed<T>) -> Result<Option<T>, TableError> {
         match self.get(key) {
             Some(_) => self.value(key).map(Some),
             None => Ok(None),
@@ -135,7 +142,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or is not such an array.
-    pub fn list(&self, key: &str) -> Result<Vec<u32>, TableError> {
+    pub fn list(&self, key: impl Typed<Vec<u32>>) -> Result<Vec<u32>, TableError> {
         let text = self.text(key)?;
         let inner = text
             .strip_prefix('[')
@@ -149,15 +156,15 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or is not such an array.
-    pub fn strings(&self, key: &str) -> Result<Vec<String>, TableError> {
+    pub fn strings(&self, key: impl Typed<Vec<String>>) -> Result<Vec<String>, TableError> {
         let text = self.text(key)?;
         parse_strings(text).ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
     }
 
     /// Returns the error for a value that this build does not recognize.
     #[must_use]
-    pub fn unknown(&self, key: &str, expected: &'static str) -> TableError {
-        TableError::new(key, self.get(key), expected)
+    pub fn unknown(&self, key: impl AsRef<str>, expected: &'static str) -> TableError {
+        TableError::new(&key, self.get(&key), expected)
     }
 
     /// Returns only the keys that affect the job, which suffice to compare it with a later
@@ -204,7 +211,7 @@ impl Table {
     /// Returns the names and the values of the job's variables that look like secrets.
     #[must_use]
     pub fn secret_variables(&self) -> Vec<(String, String)> {
-        let all = self.strings(variables::KEY).unwrap_or_default();
+        let all = self.strings(VARIABLES).unwrap_or_default();
         let pairs = all.iter().filter_map(|text| text.split_once('='));
         let secrets = pairs.filter(|(name, value)| is_secret(name, value));
         Vec::from_iter(secrets.map(|(name, value)| (name.to_owned(), value.to_owned())))
@@ -213,7 +220,7 @@ impl Table {
     /// Returns the table as ledgers record it; see [`variables::digest`].
     #[must_use]
     pub(crate) fn with_digested_variables(self) -> Self {
-        self.with_text(variables::KEY, variables::digest)
+        self.with_text(VARIABLES, variables::digest)
     }
 
     /// Returns the table as manifests record it: with digests for all variables, and for the
@@ -221,14 +228,14 @@ impl Table {
     #[must_use]
     pub fn with_digested_secrets(self) -> Self {
         self.with_digested_variables()
-            .with_text(arguments::KEY, arguments::digest_secrets)
+            .with_text(COMMAND, arguments::digest_secrets)
     }
 
     /// Returns the table as output shows it: with digests only for what looks like a secret.
     #[must_use]
     pub fn with_masked_secrets(self) -> Self {
-        self.with_text(variables::KEY, variables::mask)
-            .with_text(arguments::KEY, arguments::digest_secrets)
+        self.with_text(VARIABLES, variables::mask)
+            .with_text(COMMAND, arguments::digest_secrets)
     }
 
     /// Undoes [`Self::with_digested_secrets`] for each key whose digests match the values in `job`.
@@ -240,15 +247,15 @@ impl Table {
 
     /// Like [`Self::restore_secrets`], but only for the command.
     pub fn restore_arguments(&mut self, job: &Self) {
-        self.restore(job, arguments::KEY, arguments::digest_secrets);
+        self.restore(job, COMMAND, arguments::digest_secrets);
     }
 
     /// Undoes [`Self::with_digested_variables`] in the same way.
     pub(crate) fn restore_variables(&mut self, job: &Self) {
-        self.restore(job, variables::KEY, variables::digest);
+        self.restore(job, VARIABLES, variables::digest);
     }
 
-    fn restore(&mut self, job: &Self, key: &str, digest: fn(&str) -> String) {
+    fn restore(&mut self, job: &Self, key: TypedKey<Vec<String>>, digest: fn(&str) -> String) {
         if let Some(text) = job.get(key)
             && self.get(key) == Some(digest(text).as_str())
         {
@@ -256,8 +263,12 @@ impl Table {
         }
     }
 
-    fn with_text(mut self, key: &str, replace: impl FnOnce(&str) -> String) -> Self {
-        if let Some(entry) = self.entries.get_mut(key) {
+    fn with_text(
+        mut self,
+        key: TypedKey<Vec<String>>,
+        replace: impl FnOnce(&str) -> String,
+    ) -> Self {
+        if let Some(entry) = self.entries.get_mut(key.path()) {
             entry.text = replace(&entry.text);
         }
         self
@@ -268,9 +279,9 @@ impl FromIterator<(String, Entry)> for Table {
     fn from_iter<I: IntoIterator<Item = (String, Entry)>>(entries: I) -> Self {
         let entries = BTreeMap::from_iter(entries);
         Self {
-            has_program: entries.contains_key(PROGRAM_KEY),
+            has_program: entries.contains_key(COMMAND.path()),
             group_size: entries
-                .get(GROUP_SIZE_KEY)
+                .get(GROUP_SIZE.path())
                 .and_then(|entry| entry.text.parse().ok()),
             entries,
         }
@@ -289,18 +300,18 @@ impl Change {
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.key.as_str() {
-            "data.digest" => return f.write_str("the data file has changed since the job started"),
-            "model.from_digest" => {
+            DATA_DIGEST => return f.write_str("the data file has changed since the job started"),
+            MODEL_DIGEST => {
                 return f.write_str("the model in model.from has changed since the job started");
             }
-            "data.reading" => {
+            DATA_READING => {
                 return f.write_str("the data file is parsed differently than before");
             }
             _ => {}
         }
         let text = |side: &Option<Entry>| match side {
-            Some(entry) if self.key == variables::KEY => variables::mask(&entry.text),
-            Some(entry) if self.key == arguments::KEY => arguments::digest_secrets(&entry.text),
+            Some(entry) if self.key == VARIABLES.path() => variables::mask(&entry.text),
+            Some(entry) if self.key == COMMAND.path() => arguments::digest_secrets(&entry.text),
             Some(entry) => entry.text.clone(),
             None => "unset".to_owned(),
         };
@@ -314,9 +325,9 @@ impl fmt::Display for Change {
 impl TableError {
     /// Creates an error for an unexpected value, or for a missing one if `found` is `None`.
     #[must_use]
-    pub fn new(key: &str, found: Option<&str>, expected: &'static str) -> Self {
+    pub fn new(key: impl AsRef<str>, found: Option<&str>, expected: &'static str) -> Self {
         Self {
-            key: key.to_owned(),
+            key: key.as_ref().to_owned(),
             found: found.map_or_else(|| "no value".to_owned(), |text| format!("{text:?}")),
             expected,
         }
@@ -354,13 +365,13 @@ mod tests {
 
     #[test]
     fn group_size_follows_its_entry() {
-        let mut table = table(&[(GROUP_SIZE_KEY, "4", Affects::Steps)]);
+        let mut table = table(&[(GROUP_SIZE.path(), "4", Affects::Steps)]);
         assert_eq!(table.group_size(), Some(4));
         assert_eq!(table.settings(), table);
-        table.set(GROUP_SIZE_KEY, "many", Affects::Steps);
+        table.set(GROUP_SIZE.path(), "many", Affects::Steps);
         assert_eq!(table.group_size(), None);
-        table.set(GROUP_SIZE_KEY, 2, Affects::Steps);
-        table.remove(GROUP_SIZE_KEY);
+        table.set(GROUP_SIZE.path(), 2, Affects::Steps);
+        table.remove(GROUP_SIZE.path());
         assert_eq!(table, Table::default());
     }
 

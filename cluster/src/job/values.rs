@@ -2,11 +2,12 @@
 
 use super::error::quoted;
 use super::resolve::Resolved;
+use super::typed_key::TypedKey;
 
 /// Parses an optional key, and records an error if it is invalid.
 pub(super) fn parse<T>(
     resolved: &mut Resolved<'_>,
-    path: &str,
+    path: TypedKey<String>,
     parse: fn(&str) -> Result<T, &'static str>,
 ) -> Option<T> {
     let text = resolved.table.get(path)?;
@@ -17,7 +18,7 @@ pub(super) fn parse<T>(
 /// Like [`parse`], for a list of at most `max_len` values.
 pub(super) fn parse_list<T>(
     resolved: &mut Resolved<'_>,
-    path: &str,
+    path: TypedKey<Vec<String>>,
     max_len: usize,
     parse: fn(&str) -> Result<T, &'static str>,
 ) -> Vec<T> {

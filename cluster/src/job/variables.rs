@@ -10,9 +10,6 @@ use super::arguments;
 use super::secrets::{self, is_secret};
 use super::string_list::parse_strings;
 
-/// The job file key.
-pub const KEY: &str = "program.variables";
-
 /// Replaces every value in a list of variables, given in TOML syntax, with its digest. A value that
 /// is already a digest is kept.
 #[must_use]

@@ -3,7 +3,7 @@
 use super::{FoundCheckpoints, Job};
 use crate::ids::{History, Step};
 use crate::job::spec::StopSpec;
-use crate::job::{Affects, JobSpec, Table, inputs, source};
+use crate::job::{Affects, JobSpec, Table, inputs, keys, source};
 
 /// The version of a job that trained a range of steps. The range ends where the next one starts.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,6 +148,6 @@ impl JobSpec {
     #[must_use]
     pub fn code_id(&self) -> Option<&str> {
         let recorded = self.table().source_value(source::CODE);
-        recorded.or_else(|| self.input("program.folder"))
+        recorded.or_else(|| self.input(keys::program::FOLDER))
     }
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_cluster::command::ResolveJob;
 use muster_cluster::ids::JobName;
+use muster_cluster::job::keys;
 use muster_cluster::state::{Job, JobFiles, RecordedProgress, folder_name};
 
 use crate::job_key::{JobKey, derived_job_id};
@@ -220,7 +221,7 @@ impl CatalogEntry {
         }
         let folders = entry.files.folders.iter().chain(&entry.imported_folders);
         let parents = folders.filter_map(|it| Some(it.rsplit_once('/')?.0));
-        let places = parents.chain(job.spec.table().get("program.folder"));
+        let places = parents.chain(job.spec.table().get(keys::program::FOLDER));
         entry.places = places
             .filter(|it| it.starts_with('/'))
             .map(str::to_owned)

@@ -2,6 +2,7 @@
 
 use muster_cluster::ids::Step;
 use muster_cluster::job::arguments::with_digests;
+use muster_cluster::job::keys;
 use muster_cluster::job::{JobSpec, source};
 use muster_cluster::state::{Job, Revision};
 use muster_proto::v1;
@@ -38,7 +39,7 @@ pub(crate) fn masked(job: &Job, arguments: Arguments) -> Vec<v1::Revision> {
 /// Returns the source of a job. If its client recorded none, the program's folder is its project.
 pub(crate) fn source(job: &Job) -> source::Source {
     let mut values = job.spec.table().source();
-    if let Some(folder) = job.spec.table().get("program.folder") {
+    if let Some(folder) = job.spec.table().get(keys::program::FOLDER) {
         let key = source::FOLDER.to_owned();
         values.entry(key).or_insert_with(|| folder.to_owned());
     }
@@ -57,7 +58,12 @@ pub(crate) fn views(job: &Job, num_steps: u64) -> Vec<v1::RevisionView> {
         views.push(v1::RevisionView {
             first_step: revision.from_step.0 + 1,
             last_step: num_steps,
-            command: with_digests(&spec.table().strings("program.command").unwrap_or_default()),
+            command: with_digests(
+                &spec
+                    .table()
+                    .strings(keys::program::COMMAND)
+                    .unwrap_or_default(),
+            ),
             code: spec.code_id().unwrap_or_default().to_owned(),
             changes: previous.map(|it| changes(it, spec)).unwrap_or_default(),
             is_imported: revision.is_imported,

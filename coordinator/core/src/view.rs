@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use muster_cluster::Timeouts;
 use muster_cluster::ids::{JobName, ProcessId, RankId, WorkerName};
+use muster_cluster::job::keys;
 use muster_cluster::job::variables::mask_reason;
 use muster_cluster::state::{ClusterState, Job, LedgerEntry, Phase, STORING_OUTPUTS};
 use muster_proto::event::RankTime;
@@ -209,7 +210,8 @@ impl View<'_> {
             owner: job.spec.owner.clone(),
             queue: Some(self.queue_view(name, job)),
             demand: self.demand_view(name),
-            image: (job.spec.table().get("program.image")).map_or_else(String::new, str::to_owned),
+            image: (job.spec.table().get(keys::program::IMAGE))
+                .map_or_else(String::new, str::to_owned),
             gpu_use: job_gpu_use(self.leader, name, job, self.now),
             last_checkpoint: progress.checkpoints.last_checkpoint(job),
             spikes: progress.spikes.0.clone(),

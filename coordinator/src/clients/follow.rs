@@ -5,7 +5,7 @@
 use std::io::{self, BufRead as _};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::job::{arguments, variables};
+use muster_cluster::job::{keys, variables};
 use muster_coordinator_core::JobKey;
 use muster_history::EventFile;
 use muster_proto::v1;
@@ -33,7 +33,9 @@ impl EventStream {
         key: JobKey,
     ) -> Result<Self, Status> {
         let job = key.to_string();
-        let known_end = driver.read_local(move |it, _| it.events_end(&key)).await?;
+        let known_end = driver
+            .read_local(move |it, _| it.replicated().events_end(&key))
+            .await?;
         // Wait until the file contains the events of all applied entries.
         event_files.wait_written().await;
         let (path, length) = event_files.stream(&job);
@@ -110,7 +112,8 @@ impl EventStream {
 
 /// Masks the secrets in the reason of a world. The rest of the line is unchanged.
 fn mask_event(line: &str) -> String {
-    let has_list = line.contains(variables::KEY) || line.contains(arguments::KEY);
+    let has_list = line.contains(keys::program::VARIABLES.path())
+        || line.contains(keys::program::COMMAND.path());
     let event = has_list.then(|| serde_json::from_str(line).ok());
     let event: serde_json::Value = event.flatten().unwrap_or_default();
     let Some(reason) = event["reason"].as_str() else {

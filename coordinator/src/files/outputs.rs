@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use muster_cluster::ids::{Generation, JobName, WorkerName};
+use muster_cluster::job::keys;
 use muster_cluster::state::{Job, WorkerOutputs};
 use muster_coordinator_core::{Coordinator, DueOutputs};
 use muster_filestore::chunks;
@@ -126,9 +127,11 @@ fn next_jobs(
         jobs.entry(owner.clone()).or_default().insert(job.clone());
     }
     let mut next = Vec::new();
-    let mut all = coordinator.due_outputs(&drained_workers(coordinator), leaving);
+    let mut all = coordinator
+        .view()
+        .due_outputs(&drained_workers(coordinator), leaving);
     if retries {
-        all.extend(coordinator.failed_outputs());
+        all.extend(coordinator.view().failed_outputs());
     }
     for due in all {
         let spec = &due.job.spec;
@@ -136,7 +139,7 @@ fn next_jobs(
         let is_urgent = due.workers.keys().any(|it| leaving.contains(it.as_str()));
         if is_urgent || own.len() < MAX_JOBS_PER_USER || own.contains(&spec.name) {
             own.insert(spec.name.clone());
-            let folder = coordinator.outputs_folder(&due.job);
+            let folder = coordinator.replicated().outputs_folder(&due.job);
             next.push((due, folder));
         }
     }
@@ -153,10 +156,9 @@ fn leaving_workers(directory: &Directory) -> BTreeSet<String> {
 /// Returns the online workers that an operator has drained, and may therefore destroy.
 pub(super) fn drained_workers(coordinator: &Coordinator) -> BTreeSet<String> {
     let state = coordinator.state();
-    let drained = state
-        .draining
-        .iter()
-        .filter(|worker| !state.auto_drains.contains_key(*worker) && coordinator.is_online(worker));
+    let drained = state.draining.iter().filter(|worker| {
+        !state.auto_drains.contains_key(*worker) && coordinator.view().is_online(worker)
+    });
     drained.map(ToString::to_string).collect()
 }
 
@@ -167,7 +169,12 @@ pub(super) fn order(job: &Job, folder: &str, store: v1::StoreOutputs) -> v1::Sen
         job: job.spec.name.to_string(),
         owner: job.spec.owner.clone(),
         folder_suffix: suffix.to_owned(),
-        program_folder: (job.spec.table().get("program.folder").unwrap_or_default()).to_owned(),
+        program_folder: (job
+            .spec
+            .table()
+            .get(keys::program::FOLDER)
+            .unwrap_or_default())
+        .to_owned(),
         store: Some(store),
         ..v1::SendFile::default()
     }
@@ -194,7 +201,10 @@ pub(super) async fn free_to_leave(
         return Ok(leaving);
     }
     let read = driver.read_local(move |coordinator, _| {
-        for due in coordinator.due_outputs(&drained_workers(coordinator), &leaving) {
+        for due in coordinator
+            .view()
+            .due_outputs(&drained_workers(coordinator), &leaving)
+        {
             for worker in due.workers.keys() {
                 leaving.remove(worker.as_str());
             }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use muster_cluster::access::Role;
 use muster_cluster::copies::{self, COORDINATORS};
 use muster_cluster::ids::{FolderId, JobName};
+use muster_cluster::job::keys;
 use muster_cluster::state::Job;
 use muster_filestore::names;
 use muster_proto::v1;
@@ -100,12 +101,12 @@ impl FilesService {
         let found = self.driver.read_linearizable(move |coordinator, _| {
             let job = coordinator.job(&JobName::new(&name).ok()?)?;
             let allowed = AllowedJob {
-                folder: names::job_folder(&name, coordinator.storage_ids(&job).folder),
+                folder: names::job_folder(&name, coordinator.replicated().storage_ids(&job).folder),
                 job,
-                online: coordinator.online_workers(),
+                online: coordinator.view().online_workers(),
                 includes_abandoned: worker.is_empty(),
             };
-            Some((allowed, coordinator.was_placed_on(&name, &worker)))
+            Some((allowed, coordinator.view().was_placed_on(&name, &worker)))
         });
         let (allowed, was_placed) = found.await?.ok_or_else(|| {
             let job = &request.job;
@@ -316,7 +317,7 @@ impl Files for FilesService {
                 .job
                 .spec
                 .table()
-                .get("program.folder")
+                .get(keys::program::FOLDER)
                 .unwrap_or_default())
             .to_owned(),
             ..v1::SendFile::default()

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::{Mutex, PoisonError};
 
-use muster_cluster::job::Override;
-use muster_program::jobs::{IMAGE_PATH, quoted};
+use muster_cluster::job::{Override, keys};
+use muster_program::jobs::quoted;
 use muster_storage::registry::{self, ImageReference};
 
 use crate::error::Error;
@@ -16,11 +16,15 @@ static PINNED: Mutex<BTreeMap<ImageReference, ImageReference>> = Mutex::new(BTre
 
 /// Replaces the tag in `program.image` with its digest. Validation reports an invalid name.
 pub(crate) fn pin(file: &mut JobFile) -> Result<(), Error> {
-    let Some(Ok(image)) = file.draft.text(IMAGE_PATH).map(str::parse) else {
+    let Some(Ok(image)) = file.draft.text(keys::program::IMAGE).map(str::parse) else {
         return Ok(());
     };
     let pinned = quoted(&look_up(image)?.to_string());
-    file.merge(&[Override::for_flag(IMAGE_PATH, IMAGE_PATH, &pinned)])
+    file.merge(&[Override::for_flag(
+        keys::program::IMAGE.path(),
+        keys::program::IMAGE,
+        &pinned,
+    )])
 }
 
 fn look_up(image: ImageReference) -> Result<ImageReference, Error> {

@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+pub use muster_cluster::job::Reduction;
 use muster_cluster::job::key::{Affects, Key};
+use muster_cluster::job::keys;
 use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS};
 use muster_cluster::job::table::identity;
 use muster_cluster::job::{JobSpec, Resolved, Section, Table, TableError};
@@ -79,17 +81,6 @@ pub enum Precision {
     Bf16,
 }
 
-/// The order in which a step's gradients are summed across ranks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reduction {
-    /// Along a fixed binary tree over the logical shards. Results are bitwise identical for any
-    /// number of ranks.
-    Canonical,
-    /// NCCL's all-reduce on GPUs, which transfers fewer bytes. Results depend on the number of
-    /// ranks. Vectors exchanged through host memory still use the canonical order.
-    Fast,
-}
-
 /// Activation checkpointing (Chen et al. 2016): the activations that are recomputed in the backward
 /// pass instead of being stored. Results are bitwise identical in every mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,15 +106,16 @@ pub enum NotFinitePolicy {
 const MAX_BATCH: u64 = 1 << 24;
 /// The largest TOML integer.
 const MAX_SEED: u64 = i64::MAX.unsigned_abs();
-/// The maximum number of epochs, chosen so that the step count fits in 64 bits for any dataset.
-const MAX_EPOCHS: u64 = 1_000_000;
 
 /// Returns the schemas of the job file sections that configure training, except the model's.
 #[must_use]
 pub fn sections() -> [Section; 4] {
     let train = Section {
         name: "train",
-        keys: TRAIN_KEYS.into_iter().chain(spike::KEYS).collect(),
+        keys: TRAIN_KEYS
+            .into_iter()
+            .chain([keys::train::ON_SPIKE.key, keys::train::SKIP_STEPS.key])
+            .collect(),
         choice: None,
     };
     [
@@ -149,17 +141,8 @@ const TRAIN_KEYS: [Key; 14] = [
              accumulation if a rank has several). Must divide global_batch_size, affects the \
              results, and limits workers.max.",
         ),
-    Key::integer("epochs", 1, MAX_EPOCHS, "30")
-        .optional()
-        .affects(Affects::StopOrReports)
-        .about(
-            "Number of passes over the training set. Set either this or steps; default: 200 \
-             with patience = 10.",
-        ),
-    Key::integer("steps", 1, MAX_STEPS, "600")
-        .optional()
-        .affects(Affects::StopOrReports)
-        .about("Number of training steps. Set either this or epochs."),
+    keys::built_in::EPOCHS.key,
+    keys::built_in::STEPS.key,
     Key::positive("clip_norm", "1.0")
         .optional()
         .affects(Affects::Steps)

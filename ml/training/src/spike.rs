@@ -6,35 +6,10 @@ pub mod squares;
 
 use std::ops::RangeInclusive;
 
-use muster_cluster::job::{Affects, Key, Kind, Resolved, Table, TableError};
+use muster_cluster::job::{Resolved, Table, TableError, keys};
 use serde::{Deserialize, Serialize};
 
 pub use detector::{Outlier, ShardValues, Spike, SpikeHistory};
-
-const STEPS_PATH: &str = "train.skip_steps";
-
-/// The keys of the `[train]` section that make up a [`SkipPolicy`].
-pub const KEYS: [Key; 2] = [
-    Key::choice(
-        "on_spike",
-        "train.on_spike policy",
-        &["report", "skip"],
-        "\"report\"",
-    )
-    .optional()
-    .affects(Affects::Steps)
-    .about(
-        "Action when a shard's loss or gradient norm is far above those of recent steps: \
-             \"report\" it (the default), or also \"skip\" the update.",
-    ),
-    Key::of("skip_steps", Kind::TextList, "[\"120..130\"]")
-        .optional()
-        .affects(Affects::Steps)
-        .about(
-            "Steps that consume their samples without an update: numbers from 1, or ranges that \
-             include both ends.",
-        ),
-];
 
 /// The updates that a job leaves out, apart from non-finite ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -75,14 +50,15 @@ impl SkipPolicy {
     /// # Errors
     /// Returns an error if the table has a value that this build does not support.
     pub fn from_table(table: &Table) -> Result<Self, TableError> {
-        let skips_spikes = match table.get("train.on_spike") {
+        let skips_spikes = match table.get(keys::train::ON_SPIKE) {
             None | Some("report") => false,
             Some("skip") => true,
             Some(_) => {
-                return Err(table.unknown("train.on_spike", "a value supported by this build"));
+                return Err(table.unknown(keys::train::ON_SPIKE, "a value supported by this build"));
             }
         };
-        let steps = ranges(table).map_err(|_| table.unknown(STEPS_PATH, "ranges of steps"))?;
+        let steps =
+            ranges(table).map_err(|_| table.unknown(keys::train::SKIP_STEPS, "ranges of steps"))?;
         Ok(Self {
             skips_spikes,
             steps,
@@ -95,7 +71,7 @@ impl SkipPolicy {
         if self.steps.iter().any(|range| range.contains(&step)) {
             return Verdict {
                 spike: None,
-                skipped: Some(format!("it is in {STEPS_PATH}")),
+                skipped: Some(format!("it is in {}", keys::train::SKIP_STEPS)),
             };
         }
         let spike = history.observe(step, shards);
@@ -118,7 +94,7 @@ impl SkipPolicy {
 /// Rejects an invalid `train.skip_steps`.
 pub fn validate(resolved: &mut Resolved<'_>) {
     if let Err(message) = ranges(&resolved.table) {
-        resolved.refuse(STEPS_PATH, format!("skip_steps: {message}"));
+        resolved.refuse(keys::train::SKIP_STEPS, format!("skip_steps: {message}"));
     }
 }
 
@@ -138,11 +114,11 @@ pub fn parse_range(text: &str) -> Result<RangeInclusive<u64>, String> {
 }
 
 fn ranges(table: &Table) -> Result<Vec<RangeInclusive<u64>>, String> {
-    if table.get(STEPS_PATH).is_none() {
+    if table.get(keys::train::SKIP_STEPS).is_none() {
         return Ok(Vec::new());
     }
     let texts = table
-        .strings(STEPS_PATH)
+        .strings(keys::train::SKIP_STEPS)
         .map_err(|error| error.to_string())?;
     texts.iter().map(|text| parse_range(text)).collect()
 }

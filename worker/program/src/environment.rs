@@ -141,7 +141,7 @@ const MXNET_LAUNCH_SCRIPT: &str =
 
 impl Framework {
     /// The framework names used in job files.
-    pub const NAMES: &[&str] = &["jax", "tensorflow", "mpi", "mxnet"];
+    pub const NAMES: &[&str] = muster_cluster::job::keys::program::FRAMEWORKS;
 
     /// Returns the framework with this name.
     #[must_use]

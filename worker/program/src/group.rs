@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_training::Error;
 use muster_training::group::{Buffer, Command, Contact, Event, GroupProgram};
 use muster_training::spike::SkipPolicy;
@@ -35,8 +35,8 @@ use buffer::MemoryFile;
 use connection::Message;
 use freeze::FreezeDetector;
 
-/// The package of 0.6.0 reads this to learn which messages the rank accepts.
-const PROTOCOL_VERSION: u32 = 3;
+/// A package refuses a rank whose version is below its own.
+const PROTOCOL_VERSION: u32 = 4;
 
 /// The time after which an idle program that does not read its command is killed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,6 +79,7 @@ struct Settings {
     num_shards: u32,
     /// The most shards that a group computes while the job has all of its groups.
     usual_num_shards: u32,
+    /// Only the package of 0.6.0 reads this key and the next from here.
     not_finite: Option<String>,
     audit_every: Option<u64>,
     skip_policy: SkipPolicy,
@@ -148,7 +149,11 @@ impl GroupMember {
                 num_shards: spec.num_shards,
                 usual_num_shards: spec.num_shards.div_ceil(max_groups),
                 audit_every: crate::jobs::audit_interval(spec),
-                not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
+                not_finite: spec
+                    .work
+                    .table
+                    .get(keys::train::NOT_FINITE)
+                    .map(str::to_owned),
                 skip_policy,
                 is_elastic: spec.groups().is_some_and(|groups| groups.is_elastic),
                 protocol_version: PROTOCOL_VERSION,

@@ -1,8 +1,7 @@
 //! Jobs that run a user's program instead of a built-in model: their job file schema, and the
 //! validation that the coordinator uses.
 //!
-//! Each key uses [`Affects`] to declare the effect of changing it. A [`Table`] holds a job's
-//! resolved settings.
+//! Its keys are declared in [`keys`]. A [`Table`] holds a job's resolved settings.
 
 mod adapt;
 mod groups;
@@ -15,12 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use muster_cluster::job::program_settings::{SHARDS_PATH, program_identity};
-use muster_cluster::job::spec::{MAX_STEPS, StopSpec, sections, top_level};
+use muster_cluster::job::program_settings::program_identity;
+use muster_cluster::job::spec::{DeviceSpec, MAX_STEPS, Partition, StopSpec, sections, top_level};
 use muster_cluster::job::{
-    Affects, Error, JobDraft, JobSpec, Key, Kind, Resolved, Schema, Section, Table, TableError,
+    Affects, Error, JobDraft, JobSpec, Key, Kind, Resolved, Schema, Section, StateLocation, Table,
+    TableError, TypedKey, keys,
 };
 use muster_training::spike;
+use serde_json::{Map, Value};
 
 use crate::container::{Container, RUNTIME, RUNTIME_LABEL};
 use crate::environment::Framework;
@@ -28,12 +29,11 @@ use crate::hang::HangPolicy;
 use crate::input_record::RecordPlan;
 use crate::launch::plan::LaunchPlan;
 pub(crate) use adapt::shows_processes;
-pub use adapt::{ADAPT_PATH, is_adapted, with_process_view_of_new_job};
+pub use adapt::{is_adapted, with_process_view_of_new_job};
 pub use groups::group_conflict;
-pub use image::{IMAGE_PATH, ImageSpec, MOUNTS_PATH, Mount};
+pub use image::{ImageSpec, Mount};
 pub use muster_training::spike::parse_range;
-pub use numerics::{DETERMINISTIC_PATH, Numerics, with_precision_of_new_job};
-pub(crate) use scripts::UNTIL_FIRST_PATH;
+pub use numerics::{Numerics, with_precision_of_new_job};
 pub(crate) use shards::chooses_shards;
 pub use shards::with_default_shards;
 
@@ -79,156 +79,19 @@ pub struct ProgramSpec {
 /// The default of `program.shutdown_timeout_s`, the same as in torchrun.
 const DEFAULT_SHUTDOWN_TIMEOUT_S: u64 = 30;
 
-const PROGRAM_KEYS: [Key; 13] = [
-    Key::of("command", Kind::TextList, "[\"python\", \"train.py\"]")
-        .affects(Affects::Steps)
-        .about(
-            "The program that each rank runs, and its arguments. It gets its rank the same way \
-             as under torchrun.",
-        ),
-    adapt::KEY,
-    Key::of("folder", Kind::Path, "\".\"")
-        .optional()
-        .affects(Affects::Nothing)
-        .about("The working directory; default: the directory of this file."),
-    Key::of("requirements", Kind::Text, "\"requirements.txt\"")
-        .optional()
-        .affects(Affects::Steps)
-        .about(
-            "A requirements file or a uv project, relative to the program's folder, from which \
-             each machine builds a virtual environment with uv; default: the worker's Python.",
-        ),
-    Key::of("variables", Kind::TextList, "[\"DATA=/data\"]")
-        .optional()
-        .affects(Affects::Steps)
-        .about(
-            "Environment variables, in addition to those of the worker that starts the program.",
-        ),
-    Key::choice("env", "framework", Framework::NAMES, "\"jax\"")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "The framework whose distributed environment variables are set, in addition to \
-             those of torchrun.",
-        ),
-    Key::integer("threads", 1, 4096, "1")
-        .default_to_example()
-        .affects(Affects::Steps)
-        .about(
-            "The value of OMP_NUM_THREADS for each rank; with workers.per_node, unset by default.",
-        ),
-    Key::integer("restarts", 0, 1_000_000, "3")
-        .default_to_example()
-        .affects(Affects::Nothing)
-        .about(
-            "How many times all ranks are restarted after one of them fails; the next failure \
-             ends the job.",
-        ),
-    Key::integer("shutdown_timeout_s", 0, 86_400, "30")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Seconds that a torchrun script may take to exit after a signal, before it is \
-             killed; default: 30.",
-        ),
-    Key::of("hang_timeout", Kind::Text, "\"5m\"")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "How long ranks wait for a stuck rank, or \"off\". A torchrun script is then \
-             restarted (default: only warn, after one minute). With muster.Run, that rank is \
-             replaced (default: 30m; never less than 600 heartbeat timeouts).",
-        ),
-    Key::of("preload", Kind::TextList, "[\"torch\"]")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Python modules to import once instead of at every start; default: torch, if \
-             the script imports it.",
-        ),
-    Key::choice(
-        "copy_state",
-        "program.copy_state policy",
-        &["auto", "always", "never"],
-        "\"auto\"",
-    )
-    .optional()
-    .affects(Affects::Nothing)
-    .about(
-        "Whether ranks copy the state of muster.Run to undo a failed update and to write \
-             checkpoints in the background; default: \"auto\", which with several ranks undoes \
-             updates only up to 256 MiB.",
-    ),
-    Key::choice(
-        "state_location",
-        "program.state_location",
-        &["auto", "host", "device"],
-        "\"auto\"",
-    )
-    .optional()
-    .affects(Affects::Nothing)
-    .about(
-        "Where muster.Run keeps its state and gradients: \"device\" reduces over NCCL or gloo, \
-             and \"host\" copies them to the rank in every step; default: \"auto\", which is \
-             \"device\" on several GPUs.",
-    ),
+/// The keys that a script's job refuses.
+const RUN_KEYS: [Key; 5] = [
+    keys::train::ON_SPIKE.key,
+    keys::train::SKIP_STEPS.key,
+    keys::train::AUDIT_EVERY.key,
+    keys::train::DETERMINISTIC.key,
+    keys::train::MASTER_WEIGHTS.key,
 ];
-
-const HANG_TIMEOUT_PATH: &str = "program.hang_timeout";
-
-/// The path of the key that `--allow` sets.
-pub const ALLOW_PATH: &str = "train.allow";
-
-const ALLOW_KEY: Key = Key::of("allow", Kind::TextList, "[\"truncated-epoch\"]")
-    .optional()
-    .affects(Affects::Nothing)
-    .about(
-        "Names of refusals that become warnings, because the program is meant to train that way. \
-         Each refusal states its name.",
-    );
-
-const NOT_FINITE_KEY: Key = Key::choice(
-    "not_finite",
-    "train.not_finite policy",
-    &["skip", "stop"],
-    "\"stop\"",
-)
-.optional()
-.affects(Affects::Steps)
-.about(
-    "Action when a step's gradient contains NaN or infinity: \"stop\" the job or \"skip\" \
-         the update; default: the not_finite argument of muster.Run.",
-);
-
-const AUDIT_PATH: &str = "train.audit_every";
-
-const AUDIT_KEY: Key = Key::integer("audit_every", 1, MAX_STEPS, "100")
-    .optional()
-    .affects(Affects::Nothing)
-    .about(
-        "Every this many steps, recompute each shard of muster.Run on another rank and compare the \
-         gradients; default: never.",
-    );
 
 /// Returns the number of steps between audits.
 pub(crate) fn audit_interval(spec: &JobSpec) -> Option<u64> {
-    spec.work.table.optional(AUDIT_PATH).ok().flatten()
+    spec.table().value(keys::train::AUDIT_EVERY).ok()
 }
-
-const LOCATION_PATH: &str = "program.state_location";
-
-const REDUCTION_KEY: Key = Key::choice(
-    "reduction",
-    "reduction",
-    &["canonical", "fast"],
-    "\"canonical\"",
-)
-.optional()
-.affects(Affects::Steps)
-.about(
-    "How muster.Run sums gradients: \"canonical\" (the default) gives the same result for any \
-         number of ranks, and \"fast\" uses the all-reduce of NCCL or gloo.",
-);
 
 /// Returns the job file schema for a program job.
 #[must_use]
@@ -236,22 +99,12 @@ pub fn schema() -> &'static Schema {
     static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
         let program = Section {
             name: "program",
-            keys: [
-                &PROGRAM_KEYS[..],
-                &scripts::KEYS,
-                &image::KEYS,
-                &groups::KEYS,
-            ]
-            .concat(),
+            keys: keys::program::KEYS.to_vec(),
             choice: None,
         };
         let train = Section {
             name: "train",
-            keys: (shards::KEYS.into_iter())
-                .chain([NOT_FINITE_KEY, ALLOW_KEY, AUDIT_KEY, REDUCTION_KEY])
-                .chain(numerics::KEYS)
-                .chain(spike::KEYS)
-                .collect(),
+            keys: keys::train::KEYS.to_vec(),
             choice: None,
         };
         let program_sections = [top_level(), program, train].into_iter();
@@ -296,20 +149,20 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
         shards::resolve(&mut resolved.table);
     }
     let table = &mut resolved.table;
-    if table.get("program.folder").is_none() {
-        table.set("program.folder", base_dir.display(), Affects::Nothing);
+    if table.get(keys::program::FOLDER).is_none() {
+        table.set(keys::program::FOLDER, base_dir.display(), Affects::Nothing);
     }
-    let number = |table: &Table, key| table.optional::<u32>(key).ok().flatten();
-    let num_ranks = number(table, "workers.max").or(number(table, "workers.min"));
-    let restarts = number(table, "program.restarts");
-    let num_shards = number(table, SHARDS_PATH);
-    if let Some(threads) = table.remove("program.threads") {
+    let number = |table: &Table, key: TypedKey<u32>| table.value(key).ok();
+    let num_ranks = number(table, keys::workers::MAX).or(number(table, keys::workers::MIN));
+    let restarts = number(table, keys::program::RESTARTS);
+    let num_shards = number(table, keys::train::LOGICAL_SHARDS);
+    if let Some(threads) = table.remove(keys::program::THREADS) {
         // The number of threads affects floating-point sums.
         let affects = match num_shards {
             Some(_) => Affects::State,
             None => threads.affects,
         };
-        table.set("program.threads", threads.text, affects);
+        table.set(keys::program::THREADS, threads.text, affects);
     }
     if resolved.is_valid() {
         let table = resolved.table.clone();
@@ -317,30 +170,34 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
         scripts::resolve(&mut resolved, num_shards.is_some());
         image::validate(&mut resolved);
         spike::validate(&mut resolved);
-        let run_keys = spike::KEYS.into_iter().chain([AUDIT_KEY]);
-        for Key { name, .. } in run_keys.chain(numerics::KEYS) {
-            let path = format!("train.{name}");
-            if num_shards.is_none() && table.get(&path).is_some() {
+        for Key { path, name, .. } in RUN_KEYS {
+            if num_shards.is_none() && table.get(path).is_some() {
                 let message = format!(
                     "{name} applies only to muster.Run: set train.logical_shards, or remove {name}"
                 );
-                resolved.refuse(&path, message);
+                resolved.refuse(path, message);
             }
         }
-        if table.get("workers.partition") != Some("whole") {
+        if !table.is(keys::workers::PARTITION, Partition::Unpartitioned) {
             let message = "each rank of a program holds the whole model: remove partition";
-            resolved.refuse("workers.partition", message);
+            resolved.refuse(keys::workers::PARTITION, message);
         }
-        if let Some(Err(expected)) = table.get(HANG_TIMEOUT_PATH).map(str::parse::<HangPolicy>) {
-            resolved.refuse(HANG_TIMEOUT_PATH, format!("hang_timeout: {expected}"));
+        if let Some(Err(expected)) = table
+            .get(keys::program::HANG_TIMEOUT)
+            .map(str::parse::<HangPolicy>)
+        {
+            resolved.refuse(
+                keys::program::HANG_TIMEOUT,
+                format!("hang_timeout: {expected}"),
+            );
         }
-        let command = table.strings("program.command").unwrap_or_default();
+        let command = table.strings(keys::program::COMMAND).unwrap_or_default();
         if command.first().is_none_or(String::is_empty) || has_nul(&command) {
             let message = "command is empty or contains a NUL byte; specify the program and its \
                  arguments, e.g. command = [\"python\", \"train.py\"]";
-            resolved.refuse("program.command", message);
+            resolved.refuse(keys::program::COMMAND, message);
         }
-        let variables = table.strings("program.variables").unwrap_or_default();
+        let variables = table.strings(keys::program::VARIABLES).unwrap_or_default();
         for (number, variable) in (1..).zip(variables) {
             if variable
                 .split_once('=')
@@ -351,7 +208,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
                 let message = format!(
                     "entry {number} of variables is not a valid variable; write \"NAME=value\""
                 );
-                resolved.refuse("program.variables", message);
+                resolved.refuse(keys::program::VARIABLES, message);
             }
         }
     }
@@ -361,7 +218,7 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
     let num_shards_or_ranks = num_shards.or(num_ranks).unwrap_or(1);
     let mut spec = JobSpec::new(resolved, num_shards_or_ranks, stop, identity)?;
     spec.restarts = restarts.filter(|_| num_shards.is_none());
-    if spec.table().get(IMAGE_PATH).is_some() {
+    if spec.table().get(keys::program::IMAGE).is_some() {
         let labels = &mut spec.queue.labels;
         labels.insert(RUNTIME_LABEL.to_owned(), RUNTIME.to_owned());
     }
@@ -371,39 +228,42 @@ pub fn check(draft: &JobDraft, base_dir: &Path) -> Result<JobSpec, Error> {
 /// Sets `program.state_location` to `device` if another setting needs it, and to `auto` if it
 /// depends on where the program puts its model. Otherwise the key is absent.
 fn resolve_state_location(resolved: &mut Resolved<'_>, has_shards: bool, num_ranks: Option<u32>) {
-    let location = resolved.table.remove(LOCATION_PATH).map(|entry| entry.text);
-    let location = location.as_deref();
-    let mut needs_device = location == Some("device");
-    for (path, default) in [
-        ("workers.redundancy", "full"),
-        ("train.reduction", "canonical"),
+    let table = &mut resolved.table;
+    let location = table.value(keys::program::STATE_LOCATION).ok();
+    table.remove(keys::program::STATE_LOCATION);
+    let mut needs_device = location == Some(StateLocation::Device);
+    for (Key { path, name, .. }, default) in [
+        (keys::workers::REDUNDANCY.key, "full"),
+        (keys::train::REDUCTION.key, "canonical"),
     ] {
         if resolved.table.get(path).is_none_or(|text| text == default) {
             continue;
         }
         needs_device = true;
-        let (_, key) = path.split_once('.').unwrap_or_default();
         let problem = match (has_shards, location) {
             (false, _) => "applies only to muster.Run: set train.logical_shards",
-            (true, Some("host")) => "needs the state on the device: remove program.state_location",
+            (true, Some(StateLocation::Host)) => {
+                "needs the state on the device: remove program.state_location"
+            }
             (true, _) => continue,
         };
-        resolved.refuse(path, format!("{key} {problem}, or remove {key}"));
+        resolved.refuse(path, format!("{name} {problem}, or remove {name}"));
     }
     // Programs reduce a state on the device over NCCL or gloo, which Muster cannot encrypt.
-    if has_shards && resolved.table.get("workers.encrypt") == Some("true") {
+    if has_shards && resolved.table.is(keys::workers::ENCRYPT, true) {
         if needs_device {
             let message = "a state on the device is reduced over NCCL or gloo, which are not \
                  encrypted; remove encrypt, or remove state_location, redundancy and reduction";
-            resolved.refuse("workers.encrypt", message);
+            resolved.refuse(keys::workers::ENCRYPT, message);
         }
         return;
     }
-    let may_have_gpus = resolved.table.get("workers.device") != Some("cpu");
-    let may_use_device = location != Some("host") && may_have_gpus && num_ranks > Some(1);
+    let may_have_gpus = !resolved.table.is(keys::workers::DEVICE, DeviceSpec::Cpu);
+    let may_use_device =
+        location != Some(StateLocation::Host) && may_have_gpus && num_ranks > Some(1);
     if has_shards && (needs_device || may_use_device) {
         let location = if needs_device { "device" } else { "auto" };
-        (resolved.table).set(LOCATION_PATH, location, Affects::Nothing);
+        (resolved.table).set(keys::program::STATE_LOCATION, location, Affects::Nothing);
     }
 }
 
@@ -412,9 +272,32 @@ fn has_nul(strings: &[String]) -> bool {
 }
 
 /// Returns the strings of an optional array.
-fn optional_strings(table: &Table, key: &str) -> Result<Option<Vec<String>>, TableError> {
+fn optional_strings(
+    table: &Table,
+    key: TypedKey<Vec<String>>,
+) -> Result<Option<Vec<String>>, TableError> {
     let is_set = table.get(key).is_some();
     is_set.then(|| table.strings(key)).transpose()
+}
+
+/// Returns the keys that a job sets in `[train]`, by name, for its program.
+fn train_keys(table: &Table) -> Result<Map<String, Value>, TableError> {
+    let mut values = Map::new();
+    for &key in keys::train::KEYS {
+        let Some(text) = table.get(key.path) else {
+            continue;
+        };
+        let value = match key.kind {
+            Kind::Flag => table.value(TypedKey::<bool>::new(key))?.into(),
+            Kind::Integer { .. } => table.value(TypedKey::<u64>::new(key))?.into(),
+            Kind::Number { .. } => table.value(TypedKey::<f64>::new(key))?.into(),
+            Kind::Integers { .. } => table.list(TypedKey::new(key))?.into(),
+            Kind::TextList => table.strings(TypedKey::new(key))?.into(),
+            _ => text.into(),
+        };
+        values.insert(key.name.to_owned(), value);
+    }
+    Ok(values)
 }
 
 impl ProgramSpec {
@@ -430,40 +313,44 @@ impl ProgramSpec {
     /// # Errors
     /// Returns an error if the table was created by an incompatible build.
     pub fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
-        if table.get("program.command").is_none() {
+        if table.get(keys::program::COMMAND).is_none() {
             return Ok(None);
         }
-        let variables = optional_strings(table, "program.variables")?.unwrap_or_default();
+        let variables = optional_strings(table, keys::program::VARIABLES)?.unwrap_or_default();
         let pairs = variables.iter().map(|variable| {
             let (name, value) = variable.split_once('=')?;
             Some((name.to_owned(), value.to_owned()))
         });
         let pairs: Option<Vec<_>> = pairs.collect();
-        let framework = table.get("program.env").map(|name| {
+        let framework = table.get(keys::program::ENV).map(|name| {
             let framework = Framework::from_name(name);
-            framework.ok_or_else(|| table.unknown("program.env", "a framework of this build"))
+            framework.ok_or_else(|| table.unknown(keys::program::ENV, "a framework of this build"))
         });
-        let shutdown_timeout_s = table.optional("program.shutdown_timeout_s")?;
+        let shutdown_timeout_s = table.optional(keys::program::SHUTDOWN_TIMEOUT_S)?;
         Ok(Some(Self {
-            command: table.strings("program.command")?,
-            folder: table.value("program.folder")?,
-            requirements: table.get("program.requirements").map(PathBuf::from),
+            command: table.strings(keys::program::COMMAND)?,
+            folder: table.value(keys::program::FOLDER)?,
+            requirements: table.optional(keys::program::REQUIREMENTS)?,
             image: ImageSpec::from_table(table)?,
             container: None,
             plan: LaunchPlan {
                 record: RecordPlan::from_table(table),
-                allowed: optional_strings(table, ALLOW_PATH)?.unwrap_or_default(),
+                allowed: optional_strings(table, keys::train::ALLOW)?.unwrap_or_default(),
+                keys: train_keys(table)?,
                 ..LaunchPlan::default()
             },
-            variables: pairs.ok_or_else(|| table.unknown("program.variables", "NAME=value"))?,
+            variables: pairs
+                .ok_or_else(|| table.unknown(keys::program::VARIABLES, "NAME=value"))?,
             framework: framework.transpose()?,
-            threads: table.optional("program.threads")?,
-            preload: optional_strings(table, "program.preload")?,
-            num_shards: table.optional(SHARDS_PATH)?,
+            threads: table.optional(keys::program::THREADS)?,
+            preload: optional_strings(table, keys::program::PRELOAD)?,
+            num_shards: table.optional(keys::train::LOGICAL_SHARDS)?,
             is_adapted: is_adapted(table),
             numerics: Numerics::from_table(table)?,
-            ends_with_first_rank: table.get(UNTIL_FIRST_PATH) == Some("true"),
-            hang_policy: table.optional(HANG_TIMEOUT_PATH)?.unwrap_or_default(),
+            ends_with_first_rank: table.is(keys::program::UNTIL_RANK_0_EXITS, true),
+            hang_policy: table
+                .optional(keys::program::HANG_TIMEOUT.parsed_as())?
+                .unwrap_or_default(),
             shutdown_timeout: Duration::from_secs(
                 shutdown_timeout_s.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT_S),
             ),

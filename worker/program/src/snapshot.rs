@@ -23,10 +23,11 @@ use std::path::{Path, PathBuf};
 use crate::launch::hint::shell;
 use crate::launch::plan::SnapshotPlan;
 pub use index::{FileKind, Index, hash_file, name_some};
+use muster_cluster::job::keys;
 pub use origin::{Origin, is_trusted};
 
 /// The input of a job that holds the archive of its folder.
-pub const ARCHIVE_INPUT: &str = "program.folder";
+pub const ARCHIVE_INPUT: &str = keys::program::FOLDER.path();
 /// The input that holds only an [`Index`] of the source files, if the folder is too large.
 pub const INDEX_INPUT: &str = "program.sources";
 /// The input that holds the folder's [`Origin`], as JSON.

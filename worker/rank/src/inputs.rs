@@ -8,7 +8,7 @@ use std::io::{self, BufReader, ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::error_chain;
-use muster_cluster::job::{JobSpec, is_url};
+use muster_cluster::job::{JobSpec, is_url, keys};
 use muster_proto::{RankStart, v1};
 use muster_rank_engine::{RankError, starts_from_initial_values};
 use muster_storage::cache::Cache;
@@ -79,7 +79,10 @@ fn locate_model(
     };
     let check = |path: &Path| {
         let saved = SavedModel::open(path, ParameterChoice::Best);
-        let digest = spec.table().get("model.from_digest").unwrap_or_default();
+        let digest = spec
+            .table()
+            .get(keys::built_in::MODEL_DIGEST)
+            .unwrap_or_default();
         let checked = saved.and_then(|saved| saved.check_digest(digest));
         checked.map_err(|error| host_unusable(&format!("model.from: {error}")))
     };

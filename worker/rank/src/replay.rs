@@ -12,9 +12,9 @@ mod single;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use muster_cluster::job::JobSpec;
 use muster_cluster::job::secrets::is_digest;
 use muster_cluster::job::spec::{Partition, Redundancy};
+use muster_cluster::job::{JobSpec, keys};
 use muster_cluster::segments::optimizer_hash;
 use muster_program::input_record::RecordPlan;
 use muster_program::jobs::ProgramSpec;
@@ -111,8 +111,8 @@ fn replay(plan: &Plan, build: Build, report: &mut dyn FnMut(Report)) -> Result<(
     // These settings only distribute the state.
     spec.workers.partition = Partition::Unpartitioned;
     spec.workers.redundancy = Redundancy::Full;
-    spec.work.table.remove("program.state_location");
-    spec.work.table.remove("train.audit_every");
+    spec.work.table.remove(keys::program::STATE_LOCATION);
+    spec.work.table.remove(keys::train::AUDIT_EVERY);
     // A running job may delete the checkpoint while the program starts.
     let files = assignment
         .source

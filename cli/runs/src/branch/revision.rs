@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::job::JobSpec;
 use muster_cluster::job::source::{INPUT_RECORD, LEFT_LOOP, RERUN, Source};
+use muster_cluster::job::{JobSpec, keys};
 use muster_program::jobs::{ProgramSpec, parse_range};
 use muster_program::snapshot::name_some;
 
 use crate::failure::Failure;
 use crate::input_record::Inheritance;
-use crate::job_record::{JobRecord, SKIPS_KEY, Span, StepRecord};
+use crate::job_record::{JobRecord, Span, StepRecord};
 use crate::notice::{self, WarningKind};
 use crate::project::claim::Claim;
 use crate::project::{ALIAS, Project};
@@ -96,7 +96,7 @@ impl Continuation {
                 "{} in {} changed after job {} ran step {}; undo the change, or pass \
                  --allow-changes to continue with the current code after step {step}",
                 name_some(&edited),
-                spec.table().get("program.folder").unwrap_or_default(),
+                spec.table().get(keys::program::FOLDER).unwrap_or_default(),
                 job.name,
                 trained.last_step
             )));
@@ -133,7 +133,9 @@ impl Continuation {
         let has_same_skips = |a, b| skips_within(a, span) == skips_within(b, span);
         let differs_only_in_skips = |a: &JobSpec, b: &JobSpec| {
             let [a, b] = [a, b].map(|it| it.table().clone().with_digested_secrets());
-            a.changed(&b).iter().all(|change| change.key == SKIPS_KEY)
+            a.changed(&b)
+                .iter()
+                .all(|change| change.key == keys::train::SKIP_STEPS.path())
         };
         let has_same_results = span.spec.work.identity == self.trained.spec.work.identity
             || differs_only_in_skips(&span.spec, &self.spec);
@@ -163,7 +165,10 @@ fn read_sources(job: &JobRecord, spec: &JobSpec) -> Option<Sources> {
 
 /// Returns the ranges of a span's steps that a job skips.
 fn skips_within(spec: &JobSpec, span: &Span) -> Vec<(u64, u64)> {
-    let texts = spec.table().strings(SKIPS_KEY).unwrap_or_default();
+    let texts = spec
+        .table()
+        .strings(keys::train::SKIP_STEPS)
+        .unwrap_or_default();
     let ranges = texts.iter().filter_map(|text| parse_range(text).ok());
     let clipped = ranges.map(|it| {
         (

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use muster_client::Client;
 use muster_cluster::job::secrets::is_digest;
-use muster_cluster::job::{Affects, JobSpec, Override, is_url, variables};
+use muster_cluster::job::{Affects, JobSpec, Override, is_url, keys};
 use muster_data::DataSpec;
 use muster_job::{JobFile, PreparedJob};
 use muster_program::jobs::string_array;
@@ -13,7 +13,7 @@ use muster_proto::v1;
 
 use super::revision::Continuation;
 use crate::failure::Failure;
-use crate::job_record::{JobRecord, Place, SKIPS_KEY, StepRecord};
+use crate::job_record::{JobRecord, Place, StepRecord};
 use crate::notice;
 use crate::replay::inputs::check_start;
 use crate::replay::{Request, replay};
@@ -159,7 +159,11 @@ impl Source {
 
     /// Removes the job's skipped steps from that revision, which no override can do.
     pub fn clear_skips(&mut self) {
-        self.continuation.spec.work.table.remove(SKIPS_KEY);
+        self.continuation
+            .spec
+            .work
+            .table
+            .remove(keys::train::SKIP_STEPS);
     }
 
     /// Returns that revision with `overrides`, which must be compatible with the job's state.
@@ -175,7 +179,8 @@ impl Source {
         if self.is_local {
             file.ignore_queue();
         }
-        let job = file.prepare_stored(table.get("data.digest").unwrap_or_default())?;
+        let job =
+            file.prepare_stored(table.get(keys::built_in::DATA_DIGEST).unwrap_or_default())?;
         let changes = table.changed(job.spec.table());
         if let Some(change) = changes.iter().find(|change| !change.is_resumable()) {
             return Err(Failure::bad_input(format!(
@@ -296,7 +301,10 @@ impl Source {
 
 /// Takes the values that a cluster has masked from the user's environment.
 fn unmask_variables(spec: &mut JobSpec) -> Result<(), Failure> {
-    let mut entries = spec.table().strings(variables::KEY).unwrap_or_default();
+    let mut entries = spec
+        .table()
+        .strings(keys::program::VARIABLES)
+        .unwrap_or_default();
     let mut is_masked = false;
     for entry in &mut entries {
         let Some((name, _)) = entry.split_once('=').filter(|it| is_digest(it.1)) else {
@@ -313,9 +321,11 @@ fn unmask_variables(spec: &mut JobSpec) -> Result<(), Failure> {
         is_masked = true;
     }
     if is_masked {
-        spec.work
-            .table
-            .set(variables::KEY, string_array(&entries), Affects::Steps);
+        spec.work.table.set(
+            keys::program::VARIABLES,
+            string_array(&entries),
+            Affects::Steps,
+        );
     }
     Ok(())
 }

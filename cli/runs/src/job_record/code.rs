@@ -5,7 +5,7 @@ use std::io::{self, BufReader, Seek as _};
 use std::path::Path;
 
 use muster_client::Client;
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_program::snapshot::{
     self, ARCHIVE_INPUT, FILES_DIR, FileKind, INDEX_INPUT, Index, SharedSnapshot,
 };
@@ -70,7 +70,7 @@ impl Code {
 
     fn install(spec: &JobSpec, root: TemporaryFolder, index: Index) -> io::Result<Self> {
         snapshot::install(root.path(), &index)?;
-        let folder = spec.table().get("program.folder").unwrap_or_default();
+        let folder = spec.table().get(keys::program::FOLDER).unwrap_or_default();
         let snapshot = SharedSnapshot {
             root: root.path().to_owned(),
             folder: folder.into(),

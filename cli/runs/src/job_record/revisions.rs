@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use muster_cluster::job::source::{self, CODE};
-use muster_cluster::job::{Affects, JobSpec};
+use muster_cluster::job::{Affects, JobSpec, keys};
 
 use super::{JobRecord, StepRecord};
 use crate::sources::{self, Sources};
-
-pub const SKIPS_KEY: &str = "train.skip_steps";
 
 /// Consecutive steps that were computed with the same settings and code.
 #[derive(Clone, Debug)]
@@ -53,8 +51,13 @@ impl JobRecord {
 
     /// Gives `spec` the steps that the job skips, which it keeps when it resumes.
     pub(crate) fn copy_skips(&self, spec: &mut JobSpec) {
-        spec.work.table.remove(SKIPS_KEY);
-        if let Some((key, entry)) = self.spec.table().iter().find(|(key, _)| *key == SKIPS_KEY) {
+        spec.work.table.remove(keys::train::SKIP_STEPS);
+        if let Some((key, entry)) = self
+            .spec
+            .table()
+            .iter()
+            .find(|(key, _)| *key == keys::train::SKIP_STEPS.path())
+        {
             spec.work.table.set(key, &entry.text, entry.affects);
         }
     }

@@ -3,7 +3,7 @@
 use muster_cluster::command::Submission;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::spec::{CheckpointInterval, Partition};
-use muster_cluster::job::{Affects, JobKind, JobSpec, Key, Kind};
+use muster_cluster::job::{Affects, JobKind, JobSpec, Key, Kind, keys};
 use muster_cluster::quantity::format_cpus;
 use muster_program::jobs::{self, quoted};
 
@@ -29,7 +29,10 @@ pub(super) fn rebuild(spec: &JobSpec) -> Result<String, String> {
     let submission = Submission {
         draft,
         base_dir: "/".into(),
-        data_digest: table.get("data.digest").unwrap_or_default().to_owned(),
+        data_digest: table
+            .get(keys::built_in::DATA_DIGEST)
+            .unwrap_or_default()
+            .to_owned(),
         ..Submission::default()
     };
     let rebuilt = muster_job::resolver()(&submission, None).map_err(|error| error.to_string())?;
@@ -62,53 +65,83 @@ fn control_keys<'a>(spec: &JobSpec) -> impl Iterator<Item = (&'a str, String)> {
     let is_on_host = spec.kind() == JobKind::Run && !spec.has_resident_state();
     let keys = [
         ("name", Some(spec.name.base().to_string())),
-        ("program.state_location", is_on_host.then(|| "host".into())),
-        ("workers.min", Some(workers.min.to_string())),
-        ("workers.max", Some(workers.max.to_string())),
-        ("workers.spares", Some(workers.spares.to_string())),
-        ("workers.redundancy", Some(workers.redundancy.name().into())),
-        ("workers.partition", Some(workers.partition.name().into())),
-        ("workers.stages", stages.map(|stages| stages.to_string())),
-        ("workers.device", Some(workers.device.to_string())),
-        ("workers.cpus", resources.millicpus.map(format_cpus)),
         (
-            "workers.memory",
+            keys::program::STATE_LOCATION.path(),
+            is_on_host.then(|| "host".into()),
+        ),
+        (keys::workers::MIN.path(), Some(workers.min.to_string())),
+        (keys::workers::MAX.path(), Some(workers.max.to_string())),
+        (
+            keys::workers::SPARES.path(),
+            Some(workers.spares.to_string()),
+        ),
+        (
+            keys::workers::REDUNDANCY.path(),
+            Some(workers.redundancy.name().into()),
+        ),
+        (
+            keys::workers::PARTITION.path(),
+            Some(workers.partition.name().into()),
+        ),
+        (
+            keys::workers::STAGES.path(),
+            stages.map(|stages| stages.to_string()),
+        ),
+        (
+            keys::workers::DEVICE.path(),
+            Some(workers.device.to_string()),
+        ),
+        (
+            keys::workers::CPUS.path(),
+            resources.millicpus.map(format_cpus),
+        ),
+        (
+            keys::workers::MEMORY.path(),
             resources.memory_bytes.map(|bytes| format!("{bytes}B")),
         ),
-        ("workers.gpus", resources.gpus.map(|gpus| gpus.to_string())),
         (
-            "workers.single_machine",
+            keys::workers::GPUS.path(),
+            resources.gpus.map(|gpus| gpus.to_string()),
+        ),
+        (
+            keys::workers::SINGLE_MACHINE.path(),
             resources.single_machine.then(|| "true".into()),
         ),
         (
-            "workers.per_node",
+            keys::workers::PER_NODE.path(),
             resources.per_node.then(|| "true".into()),
         ),
         (
-            "workers.exclude",
+            keys::workers::EXCLUDE.path(),
             exclude.first().map(|_| format!("{exclude:?}")),
         ),
         (
-            "checkpoint.folder",
+            keys::checkpoint::FOLDER.path(),
             folder.map(|it| it.display().to_string()),
         ),
-        ("checkpoint.every", every),
-        ("checkpoint.keep", Some(checkpoint.keep.to_string())),
+        (keys::checkpoint::EVERY.path(), every),
         (
-            "checkpoint.keep_every",
+            keys::checkpoint::KEEP.path(),
+            Some(checkpoint.keep.to_string()),
+        ),
+        (
+            keys::checkpoint::KEEP_EVERY.path(),
             checkpoint.keep_every.map(|it| it.to_string()),
         ),
-        ("queue.priority", priority.map(|it| it.to_string())),
-        ("queue.team", queue.team.clone()),
         (
-            "queue.time_limit",
+            keys::queue::PRIORITY.path(),
+            priority.map(|it| it.to_string()),
+        ),
+        (keys::queue::TEAM.path(), queue.team.clone()),
+        (
+            keys::queue::TIME_LIMIT.path(),
             queue.time_limit_ms.map(|ms| format!("{ms}ms")),
         ),
         (
-            "queue.labels",
+            keys::queue::LABELS.path(),
             labels.first().map(|_| format!("{labels:?}")),
         ),
-        ("queue.gpu_model", queue.gpu_model.clone()),
+        (keys::queue::GPU_MODEL.path(), queue.gpu_model.clone()),
     ];
     (keys.into_iter()).filter_map(|(path, text)| Some((path, text?)))
 }

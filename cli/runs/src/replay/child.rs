@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_program::jobs::ImageSpec;
 use muster_rank::replay::Plan;
 use serde_json::json;
@@ -30,10 +30,10 @@ pub(super) fn create_sandbox(
     folder: &Path,
 ) -> io::Result<Option<Sandbox>> {
     let table = spec.table();
-    let Some(program_folder) = table.get("program.folder") else {
+    let Some(program_folder) = table.get(keys::program::FOLDER) else {
         return Ok(None);
     };
-    let words = ["program.command", "program.variables"];
+    let words = [keys::program::COMMAND, keys::program::VARIABLES];
     let words = words.map(|key| table.strings(key).unwrap_or_default());
     let mut words = words.concat();
     let guard = match ImageSpec::from_table(table).map_err(io::Error::other)? {

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use muster_cluster::device::NumericsClass;
+use muster_cluster::job::{Reduction, keys};
 use muster_proto::{JobState, v1};
 use muster_worker::devices::{Inventory, gpus_to_proto};
 
@@ -175,7 +176,7 @@ impl Devices {
 
     /// Returns the reason why the replay may round differently from the job, if there is one.
     pub(super) fn inexact_reason(&self, job: &JobRecord, step: u64) -> Option<String> {
-        if job.spec.table().get("train.reduction") == Some("fast") {
+        if job.spec.table().is(keys::train::REDUCTION, Reduction::Fast) {
             return Some("the job has train.reduction = \"fast\"".to_owned());
         }
         let recorded = NumericsClass::from(job.class_at(step)?.clone());

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_client::Client;
 use muster_cluster::job::is_url;
+use muster_cluster::job::keys;
 use muster_cluster::partition::format_bytes;
 use muster_job::InputFiles;
 use muster_storage::cache::Cache;
@@ -21,8 +22,8 @@ const DEFAULT_MAX_BYTES: u64 = 1_000_000_000;
 
 /// The job keys that name an input, each with the key of its content digest.
 const KEYS: [(&str, &str); 2] = [
-    ("data.source", "data.digest"),
-    ("model.from", "model.from_digest"),
+    ("data.source", keys::built_in::DATA_DIGEST),
+    ("model.from", keys::built_in::MODEL_DIGEST),
 ];
 
 /// The result of [`upload_one`] by path and content digest. The jobs of a sweep share their inputs.

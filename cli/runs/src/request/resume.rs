@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use muster_client::Client;
+use muster_cluster::job::keys;
 use muster_cluster::state::FoundCheckpoints;
 use muster_job::checkpoint::Description;
 use muster_proto::{convert, v1};
@@ -86,16 +87,20 @@ impl JobRequest {
 
     /// Prints a notice if a resumed job skips steps that this request does not name.
     pub async fn report_kept_skips(&self, client: &Client, reply: &v1::SubmitReply) {
-        const KEY: &str = "train.skip_steps";
         if self.is_fresh || reply.first_event == 0 {
             return;
         }
         let ledger = Box::pin(client.ledger(&reply.job)).await.ok();
         let table = ledger.and_then(|it| it.job_spec?.table).unwrap_or_default();
         let mut kept = convert::table_from_proto(table)
-            .strings(KEY)
+            .strings(keys::train::SKIP_STEPS)
             .unwrap_or_default();
-        let requested = self.job.spec.table().strings(KEY).unwrap_or_default();
+        let requested = self
+            .job
+            .spec
+            .table()
+            .strings(keys::train::SKIP_STEPS)
+            .unwrap_or_default();
         kept.retain(|range| !requested.contains(range));
         if !kept.is_empty() {
             notice::note(&format!(

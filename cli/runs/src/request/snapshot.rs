@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_client::Client;
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, keys};
 use muster_cluster::partition::format_bytes;
 use muster_cluster::text::format_count;
 use muster_program::snapshot::{
@@ -98,7 +98,10 @@ fn taken() -> MutexGuard<'static, BTreeMap<String, Inputs>> {
 /// the request asks for no snapshot, or none can be taken.
 pub(crate) async fn upload(client: &Client, request: &JobRequest) -> Result<Inputs, Failure> {
     let spec = &request.job.spec;
-    let Some((options, folder)) = request.snapshot.zip(spec.table().get("program.folder")) else {
+    let Some((options, folder)) = request
+        .snapshot
+        .zip(spec.table().get(keys::program::FOLDER))
+    else {
         return Ok(Inputs::new());
     };
     let known = taken().get(folder).cloned();
@@ -309,7 +312,11 @@ fn warn_of_omissions(spec: &JobSpec, root: &Path, selection: &Selection) {
     let skipped = selection.skipped.iter();
     let skipped = skipped.map(|(name, reason)| format!("{} ({reason})", name.display()));
     let mut omitted: Vec<String> = skipped.collect();
-    for word in spec.table().strings("program.command").unwrap_or_default() {
+    for word in spec
+        .table()
+        .strings(keys::program::COMMAND)
+        .unwrap_or_default()
+    {
         let path = root.join(&word);
         let is_named = |name: &PathBuf| root.join(name) == path;
         if path.is_file()

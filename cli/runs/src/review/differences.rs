@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use muster_cluster::job::JobSpec;
 use muster_cluster::job::table::Change;
+use muster_cluster::job::{JobSpec, keys};
 use muster_program::jobs::ProgramSpec;
 use muster_program::snapshot::name_some;
 
 use crate::input_record::{Comparison, InputChange, InputRecord};
-use crate::job_record::{JobRecord, SKIPS_KEY};
+use crate::job_record::JobRecord;
 use crate::sources::Sources;
 
 /// The differences between a command and an earlier submission.
@@ -54,7 +54,10 @@ impl Differences {
 
     /// For a finished job, disregards edited comments, and tells the code after the loop from the rest.
     pub(super) fn locate_edits(&mut self, spec: &JobSpec) {
-        if let Some((record, folder)) = self.record.as_ref().zip(spec.table().get("program.folder"))
+        if let Some((record, folder)) = self
+            .record
+            .as_ref()
+            .zip(spec.table().get(keys::program::FOLDER))
         {
             record.locate_edits(Path::new(folder), &mut self.inputs);
         }
@@ -106,7 +109,7 @@ fn describe_settings(earlier: &JobSpec, spec: &JobSpec) -> Vec<String> {
     let new = spec.table().clone().with_digested_secrets();
     let mut changes = old.changed(&new);
     // A resumed job keeps the steps that it skips.
-    changes.retain(|change| change.key != SKIPS_KEY || change.new.is_some());
+    changes.retain(|change| change.key != keys::train::SKIP_STEPS.path() || change.new.is_some());
     let describe = |change: &Change| crate::changes::describe(&change.to_string());
     changes.iter().map(describe).collect()
 }

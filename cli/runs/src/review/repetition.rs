@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use muster_cluster::job::JobSpec;
 use muster_cluster::job::program_settings::NO_TRAINING_REASON;
+use muster_cluster::job::{JobSpec, keys};
 use muster_program::input_record::Rerun;
 use muster_program::snapshot::{FileKind, name_some};
 use muster_proto::JobState;
@@ -91,7 +91,11 @@ impl Repetition<'_> {
     }
 
     fn stale_outputs(&self, record: &InputRecord) -> Result<Vec<StaleOutput>, Failure> {
-        let folder = self.spec.table().get("program.folder").unwrap_or_default();
+        let folder = self
+            .spec
+            .table()
+            .get(keys::program::FOLDER)
+            .unwrap_or_default();
         let stale = record.stale_outputs(Path::new(folder));
         let lost = Vec::from_iter(stale.iter().filter(|it| !it.can_be_rewritten).cloned());
         if lost.is_empty() {
@@ -131,7 +135,7 @@ impl Repetition<'_> {
         let Ok(Some(mut code)) = Box::pin(job.code(&job.spec, u64::MAX)).await else {
             return unrecorded;
         };
-        let folder = self.spec.table().get("program.folder");
+        let folder = self.spec.table().get(keys::program::FOLDER);
         code.snapshot.folder = folder.unwrap_or_default().into();
         let edited = code.snapshot.edited(&[FileKind::Config, FileKind::Other]);
         if !edited.is_empty() {

@@ -3,7 +3,7 @@
 use clap::Args;
 use muster_cluster::error_chain;
 use muster_cluster::job::spec::StopSpec;
-use muster_cluster::job::{JobSpec, Override};
+use muster_cluster::job::{JobSpec, Override, keys};
 use muster_job::checkpoint;
 use muster_program::jobs::{quoted, string_array};
 use muster_proto::v1;
@@ -16,8 +16,6 @@ use muster_runs::past_runs;
 use super::launch::Options;
 use crate::failure::{Failure, Outcome};
 use crate::job_handle::Intent;
-
-const COMMAND_KEY: &str = "program.command";
 
 /// Start a new job from another job's state at a step
 #[derive(Debug, Args)]
@@ -66,13 +64,17 @@ impl Fork {
         overrides.push(Override::for_flag("NEW", "name", &quoted(&self.new)));
         let mut job = source.prepare(&overrides)?;
         if !self.arguments.is_empty() {
-            let mut command = job.spec.table().strings(COMMAND_KEY).map_err(|_| {
-                Failure::bad_input("a built-in model takes no arguments after --; use --set")
-            })?;
+            let mut command = job
+                .spec
+                .table()
+                .strings(keys::program::COMMAND)
+                .map_err(|_| {
+                    Failure::bad_input("a built-in model takes no arguments after --; use --set")
+                })?;
             command.extend_from_slice(&self.arguments);
             job.set(&[Override::for_flag(
                 "--",
-                COMMAND_KEY,
+                keys::program::COMMAND,
                 &string_array(&command),
             )])?;
         }
@@ -121,7 +123,11 @@ impl Fork {
     /// Refuses a program that has no way to choose other output files than its parent.
     fn check_outputs(&self, parent: &JobSpec, fork: &JobSpec) -> Result<(), Failure> {
         let name = &self.job;
-        let keys = [COMMAND_KEY, "program.folder", "program.variables"];
+        let keys = [
+            keys::program::COMMAND.path(),
+            keys::program::FOLDER.path(),
+            keys::program::VARIABLES.path(),
+        ];
         if !fork.is_program() || self.same_outputs {
             return Ok(());
         }

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::Client;
-use muster_cluster::job::Override;
+use muster_cluster::job::{Override, keys};
 use muster_job::PreparedJob;
 use muster_job::checkpoint::Description;
 use muster_local::allocation::{RankOptions, allocate};
@@ -107,7 +107,7 @@ impl Options {
         let mut max = self.workers.unwrap_or(job.spec.workers.max);
         let mut gpus = Vec::new();
         if source.cluster().is_some() && self.hold {
-            job.set(&[Override::for_flag("--hold", "queue.hold", "true")])?;
+            job.set(&[Override::for_flag("--hold", keys::queue::HOLD, "true")])?;
         } else if source.cluster().is_none() && !self.hold {
             let options = RankOptions {
                 ranks: self.workers,
@@ -129,8 +129,8 @@ impl Options {
         }
         let max = job.spec.usable_ranks(max).max(1);
         let keys = [
-            ("workers.min", job.spec.workers.min.min(max)),
-            ("workers.max", max),
+            (keys::workers::MIN, job.spec.workers.min.min(max)),
+            (keys::workers::MAX, max),
         ];
         job.set(&keys.map(|(key, n)| Override::for_flag("--nproc", key, &n.to_string())))?;
         Ok(gpus)
@@ -180,7 +180,7 @@ impl Options {
                 .get(key)
                 .map(|path| Path::new(path).exists())
         };
-        if self.allow_changes && exists("program.folder") == Some(true) {
+        if self.allow_changes && exists(keys::program::FOLDER.path()) == Some(true) {
             return inputs::upload(client, request).await;
         }
         // The coordinators remove the inputs of ended jobs after a while.

@@ -4,15 +4,14 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use muster_cluster::error_chain;
-use muster_cluster::job::Override;
 use muster_cluster::job::spec::MAX_STEPS;
+use muster_cluster::job::{Override, keys};
 use muster_job::checkpoint;
 use muster_program::jobs::{parse_range, string_array};
 use muster_proto::{JobState, v1};
 use muster_rank::folder_of;
 use muster_runs::branch::Source;
 use muster_runs::branch::copy::{self, Original};
-use muster_runs::job_record::SKIPS_KEY;
 use muster_runs::lock::is_in_use;
 use muster_runs::replay::inputs::needs_download;
 
@@ -66,7 +65,7 @@ impl Rewind {
 
         source.clear_skips();
         let skips = (!skips.is_empty())
-            .then(|| Override::for_flag("--skip", SKIPS_KEY, &string_array(&skips)));
+            .then(|| Override::for_flag("--skip", keys::train::SKIP_STEPS, &string_array(&skips)));
         let mut job = source.prepare(skips.as_slice())?;
         let gpus = self.options.allocate(&source, &mut job)?;
         if !source.needs_replay(from_step, &job.spec) {
@@ -86,7 +85,7 @@ impl Rewind {
             .job
             .spec
             .table()
-            .strings(SKIPS_KEY)
+            .strings(keys::train::SKIP_STEPS)
             .unwrap_or_default();
         if self.clear_skips {
             let ranges = skips.iter().filter_map(|text| parse_range(text).ok());

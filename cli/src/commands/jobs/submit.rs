@@ -16,8 +16,8 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::ArgPredicate;
 use muster_client::Client;
-use muster_cluster::job::Override;
 use muster_cluster::job::source::Source;
+use muster_cluster::job::{Override, keys};
 use muster_cluster::text::format_count;
 use muster_program::keeper::is_python;
 use muster_program::snapshot::FileKind;
@@ -218,7 +218,7 @@ impl Submit {
         ));
         Ok(Some(Override::for_flag(
             "--nodes",
-            "workers.gpus",
+            keys::workers::GPUS,
             &count.to_string(),
         )))
     }
@@ -347,8 +347,8 @@ impl Submit {
         sources: Option<&Sources>,
     ) -> Option<RecordStore> {
         let spec = &request.job.spec;
-        let command = spec.table().strings("program.command").ok()?;
-        let folder = Path::new(spec.table().get("program.folder")?);
+        let command = spec.table().strings(keys::program::COMMAND).ok()?;
+        let folder = Path::new(spec.table().get(keys::program::FOLDER)?);
         let is_data_file = |word: &String| {
             let name = word.rsplit('=').next().unwrap_or(word);
             !FileKind::of(name).is_code() && folder.join(name).is_file()
@@ -388,7 +388,9 @@ impl Submit {
 /// Whether two jobs run the same command in the same folder.
 fn has_same_files(a: &JobRequest, b: &JobRequest) -> bool {
     let is_equal = |key: &&str| a.job.spec.table().get(key) == b.job.spec.table().get(key);
-    ["program.folder", "program.command"].iter().all(is_equal)
+    [keys::program::FOLDER.path(), keys::program::COMMAND.path()]
+        .iter()
+        .all(is_equal)
 }
 
 /// Waits for the planner's first decision on a job, and prints the reason if the job must wait.
@@ -406,7 +408,10 @@ async fn print_wait_reason(client: &Client, job: &str) {
 /// Prints what `--fresh` does with the files that a program has written itself.
 fn explain_fresh_start(request: &JobRequest) {
     let table = request.job.spec.table();
-    if let Some(folder) = table.get("program.folder").filter(|_| request.is_fresh) {
+    if let Some(folder) = table
+        .get(keys::program::FOLDER)
+        .filter(|_| request.is_fresh)
+    {
         eprint_line(&format!(
             "note: --fresh deletes none of the program's earlier files. A worker without {0} \
              starts in a new working directory, but a program that finds its own checkpoint in {0} \

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use muster_cluster::job::keys;
 use muster_runs::settings::{Settings, fetch_settings, local_settings};
 
 use crate::commands::observe::metrics::names;
@@ -72,7 +73,7 @@ fn differences(settings: &[Settings]) -> Vec<Vec<String>> {
     let row = |key: &str| {
         // Digests and the detected parse settings (`data.reading`) are long and uninformative, so
         // they are shortened.
-        let is_generated = key.ends_with("digest") || key == "data.reading";
+        let is_generated = key.ends_with("digest") || key == keys::built_in::DATA_READING;
         let value = |job_settings: &Settings| {
             if is_generated {
                 cell(job_settings, key)

@@ -5,6 +5,7 @@
 use std::num::NonZero;
 use std::process::ExitCode;
 
+use muster_cluster::job::keys;
 use muster_cluster::job::spec::DeviceSpec;
 use muster_cluster::job::variables;
 use muster_local::memory_limit::limit_by_memory;
@@ -101,7 +102,7 @@ impl Train {
             .and_then(|run| local_settings(&run))
             .filter(|_| !self.job.fresh)
             .unwrap_or_default();
-        if let Some(list) = old.get_mut(variables::KEY) {
+        if let Some(list) = old.get_mut(keys::program::VARIABLES.path()) {
             *list = variables::digest(list);
         }
         let new: Settings = spec
@@ -114,7 +115,12 @@ impl Train {
         let is_extension = |key: &str| {
             let [old, new] = [&old, &new]
                 .map(|settings| settings.get(key).and_then(|text| text.parse::<u64>().ok()));
-            ["train.epochs", "train.steps", "train.patience"].contains(&key)
+            [
+                keys::built_in::EPOCHS.path(),
+                keys::built_in::STEPS.path(),
+                "train.patience",
+            ]
+            .contains(&key)
                 && old.is_some()
                 && new > old
         };

@@ -45,9 +45,9 @@ impl Override {
 
     /// Creates an override that was inferred from the data file.
     #[must_use]
-    pub fn inferred(path: &str, text: &str) -> Self {
+    pub fn inferred(path: impl AsRef<str>, text: &str) -> Self {
         Self {
-            path: path.to_owned(),
+            path: path.as_ref().to_owned(),
             text: text.to_owned(),
             origin: Origin::Prefix("the data file's"),
         }
@@ -55,7 +55,7 @@ impl Override {
 
     /// Creates an override inherited from the saved model that the job starts from.
     #[must_use]
-    pub fn inherited(path: &str, text: &str) -> Self {
+    pub fn inherited(path: impl AsRef<str>, text: &str) -> Self {
         Self {
             origin: Origin::Prefix("the saved model's"),
             ..Self::inferred(path, text)
@@ -64,7 +64,7 @@ impl Override {
 
     /// Creates an override for a command-line option that sets one key, such as `--priority`.
     #[must_use]
-    pub fn for_flag(flag: &'static str, path: &str, text: &str) -> Self {
+    pub fn for_flag(flag: &'static str, path: impl AsRef<str>, text: &str) -> Self {
         Self {
             origin: Origin::Flag(flag),
             ..Self::inferred(path, text)

@@ -9,6 +9,7 @@ use super::{JobDraft, LocatedValue, Override, Value};
 use crate::job::closest_match::closest_match;
 use crate::job::error::{Error, escaped, quoted};
 use crate::job::key::{Key, Kind};
+use crate::job::keys;
 use crate::job::schema::{Schema, Section};
 use crate::job::variables::mask_variable;
 
@@ -111,8 +112,11 @@ impl DraftReader<'_> {
     /// Applies overrides, which replace the values from the file.
     pub(super) fn apply_overrides(&mut self, overrides: &[Override]) {
         for alternatives in [
-            ["train.epochs", "train.steps"],
-            ["checkpoint.every", "checkpoint.every_steps"],
+            [keys::built_in::EPOCHS.path(), keys::built_in::STEPS.path()],
+            [
+                keys::checkpoint::EVERY.path(),
+                keys::checkpoint::EVERY_STEPS.path(),
+            ],
         ] {
             if overrides
                 .iter()

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::job::{Affects, Table};
+use crate::job::{Affects, Table, keys};
 
 fn list(variables: &[&str]) -> String {
     variables.iter().copied().collect::<Array>().to_string()
@@ -32,7 +32,7 @@ fn masking_hides_only_secrets_and_keeps_lists_comparable() {
 fn job_matches_the_digests_of_its_own_variables_only() {
     let table = |variable| {
         let mut table = Table::default();
-        table.set(KEY, list(&[variable]), Affects::Steps);
+        table.set(keys::program::VARIABLES, list(&[variable]), Affects::Steps);
         table
     };
     let mut stored = table("A=1").with_digested_variables();
@@ -48,11 +48,11 @@ fn job_notices_whether_a_secret_argument_has_changed() {
     let table = |token| {
         let mut table = Table::default();
         let command = list(&["a.py", "--hf_token", token, "--lr", "0.1"]);
-        table.set(arguments::KEY, command, Affects::Steps);
+        table.set(keys::program::COMMAND, command, Affects::Steps);
         table
     };
     let mut stored = table("hunter2").with_digested_secrets();
-    let text = stored.get(arguments::KEY).unwrap();
+    let text = stored.get(keys::program::COMMAND).unwrap();
     assert!(!text.contains("hunter2") && text.contains("0.1"), "{text}");
     stored.restore_secrets(&table("hunter3"));
     let changes = stored.changed(&table("hunter3"));

@@ -5,7 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_cluster::job::{JobSpec, source};
+use muster_cluster::job::{JobSpec, keys, source};
 use muster_training::resident::ResidentState as _;
 use muster_training::spike::SkipPolicy;
 use muster_training::{Error, Progress, Step, log_warning};
@@ -43,7 +43,7 @@ impl ProgramTrainer {
         }
         let layout = hello.layout();
         let memory = Memory::new(hello.num_elements() + layout.len()).map_err(unavailable)?;
-        let setting = spec.work.table.get("program.copy_state");
+        let setting = spec.work.table.get(keys::program::COPY_STATE);
         let tables = hello.table_ranges();
         let table_bytes = tables.map(|table| table.len() * size_of::<f32>()).sum();
         let mut attached = Self {
@@ -64,7 +64,11 @@ impl ProgramTrainer {
             identity: spec.work.identity.clone(),
             num_shards: spec.num_shards,
             progress: Progress::start(),
-            not_finite: spec.work.table.get("train.not_finite").map(str::to_owned),
+            not_finite: spec
+                .work
+                .table
+                .get(keys::train::NOT_FINITE)
+                .map(str::to_owned),
             is_undo_current: false,
             revertible: None,
             is_state_intact: false,

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use muster_cluster::job::JobSpec;
+use muster_cluster::job::{JobSpec, Reduction, StateLocation, keys};
 use muster_training::resident::{AllGather, GroupOperation, GroupOutcome, Holdings, ResidentState};
 use muster_training::{Error, Progress, SharedValues, log_warning};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -55,8 +55,9 @@ pub(super) struct Resident {
 impl Resident {
     /// Returns `None` if the program uses the host copy. `host` is this machine's address.
     pub(super) fn new(spec: &JobSpec, hello: &Hello, host: IpAddr) -> Result<Option<Self>, Error> {
-        let setting = |key| spec.work.table.get(key);
-        let is_automatic = setting("program.state_location") == Some("auto");
+        let is_automatic = spec
+            .table()
+            .is(keys::program::STATE_LOCATION, StateLocation::Auto);
         if !spec.has_resident_state() || is_automatic && !hello.is_on_device {
             return Ok(None);
         }
@@ -76,7 +77,7 @@ impl Resident {
         let moves_in_pieces = hello.is_on_device && is_large;
         Ok(Some(Self {
             host,
-            is_fast: setting("train.reduction") == Some("fast"),
+            is_fast: spec.table().is(keys::train::REDUCTION, Reduction::Fast),
             abort: AbortPipe::new().map_err(unavailable)?,
             generation: 0,
             store: None,

@@ -6,7 +6,7 @@ use muster_cluster::device::GpuError;
 use serde::Deserialize;
 
 use super::{describe, describe_exit, gpu_error};
-use crate::jobs::{DETERMINISTIC_PATH, Numerics};
+use crate::jobs::Numerics;
 use crate::keeper::ExitReason;
 
 /// The maximum number of samples that an error lists.
@@ -68,7 +68,7 @@ pub(crate) fn describe_run(
     if is_about_determinism && numerics.is_deterministic != Some(false) {
         return format!(
             "{description}; Muster turns on deterministic algorithms on GPUs, so run the job again \
-             with --no-deterministic ({DETERMINISTIC_PATH} = false) to resume without them"
+             with --no-deterministic (train.deterministic = false) to resume without them"
         );
     }
     description

@@ -1,20 +1,11 @@
 //! The job file key that makes a framework's own trainer fault tolerant. See ADR 61.
 
-use muster_cluster::job::{JobSpec, Key, Kind, Resolved, Table, source};
-
-/// The path of the key that `--adapt` sets.
-pub const ADAPT_PATH: &str = "program.adapt";
-
-pub(super) const KEY: Key = Key::of("adapt", Kind::Flag, "true").optional().about(
-    "Make the program's Transformers, TRL, Sentence Transformers or Lightning trainer fault \
-     tolerant without changing its code, with the global batch of train.logical_shards processes \
-     or else of the first submission's ranks; default: false.",
-);
+use muster_cluster::job::{JobSpec, Resolved, Table, keys, source};
 
 /// Whether a job has `program.adapt`.
 #[must_use]
 pub fn is_adapted(table: &Table) -> bool {
-    table.get(ADAPT_PATH) == Some("true")
+    table.is(keys::program::ADAPT, true)
 }
 
 /// Whether a job's program sees one process for each shard, rather than no process group.
@@ -35,11 +26,11 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
     let table = &mut resolved.table;
     if !is_adapted(table) {
         // `adapt = false` describes the same job as no key.
-        table.remove(ADAPT_PATH);
+        table.remove(keys::program::ADAPT);
         return;
     }
-    if table.get("program.env").is_some() {
+    if table.get(keys::program::ENV).is_some() {
         let message = "adapt applies only to PyTorch trainers; remove adapt or env";
-        resolved.refuse(ADAPT_PATH, message);
+        resolved.refuse(keys::program::ADAPT, message);
     }
 }

@@ -1,62 +1,31 @@
 //! The job file keys for replica groups, and their validation.
 
-use muster_cluster::job::spec::MAX_SHARDS;
-use muster_cluster::job::{Affects, GroupSpec, Key, Kind, Resolved};
-
-use super::LOCATION_PATH;
-use super::numerics::MASTER_WEIGHTS_PATH;
-
-pub(super) const KEYS: [Key; 4] = [
-    Key::integer("group_size", 1, MAX_SHARDS as u64, "8")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Number of ranks in a replica group, for a muster.Run program that shards its model \
-             (FSDP, tensor, pipeline or expert parallelism); default: each rank has the whole model.",
-        ),
-    Key::of("shadows", Kind::Flag, "true")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Whether a lone replica group keeps copies of its state in host memory, so that \
-             a failure costs no step; default: true.",
-        ),
-    Key::of("elastic_group", Kind::Flag, "false")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Whether a lone FSDP group shrinks, down to workers.min, if a member cannot be \
-             replaced; default: false.",
-        ),
-    Key::of("strict_reduction_order", Kind::Flag, "false")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Whether the job waits for other devices if no replica group sums in its original \
-             order, so that results stay bitwise identical; default: false.",
-        ),
-];
+use muster_cluster::job::{Affects, GroupSpec, Resolved, keys};
 
 /// The settings that replica groups do not support: the key, its values, and the reason.
 const CONFLICTS: [(&str, &[&str], &str); 5] = [
     (
-        MASTER_WEIGHTS_PATH,
+        keys::train::MASTER_WEIGHTS.path(),
         &["true"],
         "the program chooses the precision of its shards",
     ),
     (
-        "workers.redundancy",
+        keys::workers::REDUNDANCY.path(),
         &["shadow", "none"],
         "the program shards its own optimizer state",
     ),
-    (LOCATION_PATH, &["host"], "the state stays in the program"),
     (
-        "train.reduction",
+        keys::program::STATE_LOCATION.path(),
+        &["host"],
+        "the state stays in the program",
+    ),
+    (
+        keys::train::REDUCTION.path(),
         &["fast"],
         "groups always sum their gradients in the canonical order",
     ),
     (
-        "workers.encrypt",
+        keys::workers::ENCRYPT.path(),
         &["true"],
         "members communicate over NCCL or gloo, which are not encrypted",
     ),
@@ -73,17 +42,17 @@ pub fn group_conflict(path: &str, value: &str) -> Option<&'static str> {
 /// Validates the keys of replica groups, and fills in the defaults that depend on them.
 pub(super) fn resolve(resolved: &mut Resolved<'_>) {
     let Some(groups) = GroupSpec::from_table(&resolved.table) else {
-        for (key, value) in [
-            ("shadows", "false"),
-            ("elastic_group", "true"),
-            ("strict_reduction_order", "true"),
+        for (path, value) in [
+            (keys::program::SHADOWS, false),
+            (keys::program::ELASTIC_GROUP, true),
+            (keys::program::STRICT_REDUCTION_ORDER, true),
         ] {
-            let path = format!("program.{key}");
-            if resolved.table.get(&path) == Some(value) {
+            if resolved.table.is(path, value) {
+                let key = path.key.name;
                 let message = format!(
                     "{key} applies only to replica groups; set group_size, or remove {key}"
                 );
-                resolved.refuse(&path, message);
+                resolved.refuse(path, message);
             }
         }
         return;
@@ -98,18 +67,19 @@ pub(super) fn resolve(resolved: &mut Resolved<'_>) {
             resolved.refuse(path, message);
         }
     }
-    let number = |key: &str| resolved.table.optional::<u32>(key).ok().flatten();
-    let min = number("workers.min").unwrap_or(1);
-    let max = number("workers.max");
+    let min = resolved.table.value(keys::workers::MIN).unwrap_or(1);
+    let max = resolved.table.value(keys::workers::MAX).ok();
     let size = groups.size;
     if let Some(max) = max.filter(|max| groups.num_members(*max) != *max) {
         let message = format!(
             "max = {max} is not a multiple of group_size = {size}; set max = {}, or change group_size",
             max.next_multiple_of(size)
         );
-        resolved.refuse("workers.max", message);
+        resolved.refuse(keys::workers::MAX, message);
     } else {
         let min = min.next_multiple_of(groups.size_in(min));
-        resolved.table.set("workers.min", min, Affects::Nothing);
+        resolved
+            .table
+            .set(keys::workers::MIN, min, Affects::Nothing);
     }
 }

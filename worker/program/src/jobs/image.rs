@@ -5,27 +5,8 @@ use std::path::{Component, PathBuf};
 use std::str::FromStr;
 
 use muster_cluster::job::queue::MAX_LABELS;
-use muster_cluster::job::{Affects, Key, Kind, Resolved, Table, TableError};
+use muster_cluster::job::{Resolved, Table, TableError, keys};
 use muster_storage::registry::ImageReference;
-
-/// The key with the image.
-pub const IMAGE_PATH: &str = "program.image";
-/// The key with the mounts.
-pub const MOUNTS_PATH: &str = "program.mounts";
-
-pub(super) const KEYS: [Key; 2] = [
-    Key::of("image", Kind::Text, "\"pytorch/pytorch:latest\"")
-        .optional()
-        .affects(Affects::Steps)
-        .about(
-            "A container image in which Apptainer runs the program. Submission replaces its tag \
-             with a digest; default: no container.",
-        ),
-    Key::of("mounts", Kind::TextList, "[\"/data:/data:ro\"]")
-        .optional()
-        .affects(Affects::Steps)
-        .about("Paths of the worker's machine to mount in the image, as PATH[:TARGET][:ro]."),
-];
 
 /// The image of a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,12 +34,13 @@ impl ImageSpec {
     /// # Errors
     /// Returns an error if the table was created by an incompatible build.
     pub fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
-        let Some(reference) = table.optional(IMAGE_PATH)? else {
+        let Some(reference) = table.optional(keys::program::IMAGE.parsed_as())? else {
             return Ok(None);
         };
-        let mounts = table.strings(MOUNTS_PATH).unwrap_or_default();
+        let mounts = table.strings(keys::program::MOUNTS).unwrap_or_default();
         let mounts: Result<_, _> = mounts.iter().map(|text| text.parse()).collect();
-        let mounts = mounts.map_err(|_| table.unknown(MOUNTS_PATH, "PATH[:TARGET][:ro]"))?;
+        let mounts =
+            mounts.map_err(|_| table.unknown(keys::program::MOUNTS, "PATH[:TARGET][:ro]"))?;
         Ok(Some(Self { reference, mounts }))
     }
 }
@@ -103,28 +85,34 @@ impl fmt::Display for Mount {
 
 /// Records an error for each invalid key.
 pub(super) fn validate(resolved: &mut Resolved<'_>) {
-    let mounts = resolved.table.strings(MOUNTS_PATH).unwrap_or_default();
-    let Some(image) = resolved.table.get(IMAGE_PATH) else {
+    let mounts = resolved
+        .table
+        .strings(keys::program::MOUNTS)
+        .unwrap_or_default();
+    let Some(image) = resolved.table.get(keys::program::IMAGE) else {
         if !mounts.is_empty() {
             resolved.refuse(
-                MOUNTS_PATH,
+                keys::program::MOUNTS,
                 "mounts need an image: set image, or remove mounts",
             );
         }
         return;
     };
     if let Err(expected) = image.parse::<ImageReference>() {
-        resolved.refuse(IMAGE_PATH, format!("image: {expected}"));
+        resolved.refuse(keys::program::IMAGE, format!("image: {expected}"));
     }
-    if resolved.table.get("program.requirements").is_some() {
+    if resolved.table.get(keys::program::REQUIREMENTS).is_some() {
         let message = "image conflicts with requirements; install the packages in the image";
-        resolved.refuse(IMAGE_PATH, message);
+        resolved.refuse(keys::program::IMAGE, message);
     }
-    let labels = resolved.table.strings("queue.labels").unwrap_or_default();
+    let labels = resolved
+        .table
+        .strings(keys::queue::LABELS)
+        .unwrap_or_default();
     let mut keys = labels.iter().filter_map(|label| label.split('=').next());
     if labels.len() == MAX_LABELS && !keys.any(|key| key == crate::container::RUNTIME_LABEL) {
         let message = format!("an image takes one of a job's {MAX_LABELS} labels; remove one");
-        resolved.refuse("queue.labels", message);
+        resolved.refuse(keys::queue::LABELS, message);
     }
     let mut targets = std::collections::BTreeSet::new();
     for text in mounts {
@@ -136,6 +124,6 @@ pub(super) fn validate(resolved: &mut Resolved<'_>) {
             Ok(false) => "another mount has the same target; remove one",
             Err(expected) => expected,
         };
-        resolved.refuse(MOUNTS_PATH, format!("mount {text:?}: {problem}"));
+        resolved.refuse(keys::program::MOUNTS, format!("mount {text:?}: {problem}"));
     }
 }

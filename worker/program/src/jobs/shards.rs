@@ -1,51 +1,34 @@
 //! The number of shards of a program's job, and its default: one for each rank or replica group
 //! that the job's first submission asks for. See ADR 77.
 
-use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, DEFAULT_SHARDS, SHARDS_PATH};
-use muster_cluster::job::spec::MAX_SHARDS;
-use muster_cluster::job::{
-    Affects, GroupSpec, JobDraft, JobKind, JobSpec, Key, Kind, Table, source,
-};
+use muster_cluster::job::program_settings::DEFAULT_SHARDS;
+use muster_cluster::job::{Affects, GroupSpec, JobDraft, JobKind, JobSpec, Table, keys, source};
 
 use super::is_adapted;
-
-pub(super) const KEYS: [Key; 2] = [
-    Key::integer("logical_shards", 1, MAX_SHARDS as u64, "8")
-        .optional()
-        .about(
-            "Number of shards of a step's batch to distribute among ranks, for a program that \
-             trains with muster.Run; default: one per rank or replica group with auto_shards, \
-             adapt or group_size, and otherwise the program manages its own state.",
-        ),
-    Key::of("auto_shards", Kind::Flag, "true")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Let a program that trains with muster.Run choose logical_shards when the job first \
-             starts, by default workers.max; default: false.",
-        ),
-];
 
 /// Gives a job one shard per rank or replica group, unless it is a script or its file has a number.
 pub(super) fn resolve(table: &mut Table) {
     let groups = GroupSpec::from_table(table);
     let follows_ranks = is_adapted(table) || groups.is_some();
-    let has_shards = follows_ranks || table.get(AUTO_SHARDS_PATH) == Some("true");
-    if !has_shards || table.get(SHARDS_PATH).is_some() {
+    let has_shards = follows_ranks || table.is(keys::train::AUTO_SHARDS, true);
+    if !has_shards || table.get(keys::train::LOGICAL_SHARDS).is_some() {
         return;
     }
-    let number = |key| table.optional::<u32>(key).ok().flatten();
-    let min_ranks = number("workers.min").unwrap_or(1);
-    let num_ranks = match number("workers.max") {
+    let min_ranks = table.value(keys::workers::MIN).unwrap_or(1);
+    let num_ranks = match table.value(keys::workers::MAX).ok() {
         Some(max_ranks) => max_ranks,
         None if follows_ranks => min_ranks,
         // Only a stored job may leave the maximum open, and it then gets its own number.
         None => DEFAULT_SHARDS.max(min_ranks),
     };
     let group_size = groups.map_or(1, |groups| groups.size);
-    table.set(SHARDS_PATH, num_ranks.div_ceil(group_size), Affects::State);
+    table.set(
+        keys::train::LOGICAL_SHARDS,
+        num_ranks.div_ceil(group_size),
+        Affects::State,
+    );
     // A later submission with other ranks then keeps this number.
-    table.set(AUTO_SHARDS_PATH, true, Affects::Nothing);
+    table.set(keys::train::AUTO_SHARDS, true, Affects::Nothing);
 }
 
 /// Whether the program chooses the number of shards. That of an adapted job or of replica groups is
@@ -61,7 +44,11 @@ pub fn with_default_shards(spec: JobSpec, draft: &JobDraft, existing: Option<&Jo
     if !spec.has_auto_shards() && !spec.has_guessed_kind() {
         return spec;
     }
-    let has_size = ["workers.max", SHARDS_PATH].map(|path| draft.value(path).is_some());
+    let has_size = [
+        keys::workers::MAX.path(),
+        keys::train::LOGICAL_SHARDS.path(),
+    ]
+    .map(|path| draft.value(path).is_some());
     let num_shards = match existing.filter(|existing| !existing.is_script()) {
         Some(existing) => existing.default_shards(),
         None if chooses_shards(&spec) && has_size == [false; 2] => None,

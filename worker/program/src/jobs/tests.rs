@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::launch::request::{EnvironmentRequest, ProgramRequest};
+use muster_cluster::job::keys;
 
 fn parse_and_check(text: &str) -> Result<JobSpec, String> {
     let draft = JobDraft::parse(schema(), text, "job.toml", "folder", &[]);
@@ -100,7 +101,12 @@ fn state_stays_on_the_device_on_several_gpus_or_if_a_setting_needs_it() {
         let text = format!("program.command = [\"a\"]\ntrain.logical_shards = 4\n{keys}");
         let spec = parse_and_check(&text)?;
         assert_eq!(spec.standbys_replicate_steps(), !spec.has_resident_state());
-        Ok::<_, String>(spec.table().get(LOCATION_PATH).unwrap_or("host").to_owned())
+        Ok::<_, String>(
+            spec.table()
+                .get(keys::program::STATE_LOCATION)
+                .unwrap_or("host")
+                .to_owned(),
+        )
     };
     let gpus = "workers = { min = 1, max = 2, device = \"cuda\" }";
     let host = "program.state_location = \"host\"";

@@ -41,6 +41,8 @@ pub struct LaunchPlan {
     pub relaunch_file: Option<PathBuf>,
     /// The names of the refusals that the user has turned into warnings.
     pub allowed: Vec<String>,
+    /// The keys that the job sets in `[train]`, by name.
+    pub keys: serde_json::Map<String, serde_json::Value>,
     /// The submission to which the launch belongs. A torchrun script does not need it.
     #[serde(flatten)]
     pub submission: SubmissionPlan,
@@ -119,7 +121,7 @@ pub struct RunPlan {
     pub adapted_replicas: Option<u32>,
     /// Whether the program's own code sees those replicas as the processes of a process group.
     pub shows_processes: bool,
-    /// Whether to turn on deterministic algorithms. `None` leaves that to the program.
+    /// The job's `train.deterministic`, for the package of 0.6.0.
     pub is_deterministic: Option<bool>,
     /// Whether half-precision parameters get float32 master weights.
     pub has_master_weights: bool,

@@ -1,15 +1,13 @@
 //! The job that `muster run` or `muster submit` asks for, and the job file that describes it.
 
+use std::fmt::Display;
+
 use muster_cluster::device::DeviceSpec;
-use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
-use muster_cluster::job::resources::PER_NODE_PATH;
-use muster_cluster::job::spec::ENCRYPT_PATH;
+use muster_cluster::job::keys;
 use muster_cluster::job::{GroupSpec, KindGuess};
 use toml_edit::{Array, Value};
 
-use crate::jobs::{
-    ADAPT_PATH, ALLOW_PATH, DETERMINISTIC_PATH, IMAGE_PATH, MOUNTS_PATH, Mount, UNTIL_FIRST_PATH,
-};
+use crate::jobs::Mount;
 
 /// A program and the options of its job. An option that is not set gets the job file's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -123,43 +121,43 @@ impl ProgramRequest {
     /// Returns the text of the job file.
     #[must_use]
     pub fn to_draft(&self) -> String {
-        let mut keys = Keys::default();
-        keys.set("program.command", Array::from_iter(&self.command));
-        keys.set_optional("name", self.name.as_deref());
-        self.kind.add_keys(&mut keys);
-        keys.set("workers.min", i64::from(self.resolve_min_ranks()));
-        keys.set("workers.max", i64::from(self.max_ranks));
+        let mut file = JobText::default();
+        file.set(keys::program::COMMAND, Array::from_iter(&self.command));
+        file.set_optional("name", self.name.as_deref());
+        self.kind.add_keys(&mut file);
+        file.set(keys::workers::MIN, i64::from(self.resolve_min_ranks()));
+        file.set(keys::workers::MAX, i64::from(self.max_ranks));
         if self.num_spares > 0 {
-            keys.set("workers.spares", i64::from(self.num_spares));
+            file.set(keys::workers::SPARES, i64::from(self.num_spares));
         }
         let device = self.device.map(|device| device.to_string());
-        keys.set_optional("workers.device", device);
+        file.set_optional(keys::workers::DEVICE, device);
         if self.hides_gpus {
-            keys.set("workers.gpus", 0);
+            file.set(keys::workers::GPUS, 0);
         }
         if self.is_per_node {
-            keys.set(PER_NODE_PATH, true);
+            file.set(keys::workers::PER_NODE, true);
         }
         if self.ends_with_first_rank {
-            keys.set(UNTIL_FIRST_PATH, true);
+            file.set(keys::program::UNTIL_RANK_0_EXITS, true);
         }
         if self.is_encrypted {
-            keys.set(ENCRYPT_PATH, true);
+            file.set(keys::workers::ENCRYPT, true);
         }
-        self.environment.add_keys(&mut keys);
-        keys.set_optional("program.restarts", self.max_restarts.map(i64::from));
+        self.environment.add_keys(&mut file);
+        file.set_optional(keys::program::RESTARTS, self.max_restarts.map(i64::from));
         let shutdown_timeout_s = self.shutdown_timeout_s.map(i64::from);
-        keys.set_optional("program.shutdown_timeout_s", shutdown_timeout_s);
-        keys.set_optional("program.hang_timeout", self.hang_timeout.as_deref());
-        keys.set_optional("program.copy_state", self.copy_state.as_deref());
-        keys.set_optional("queue.time_limit", self.time_limit.as_deref());
+        file.set_optional(keys::program::SHUTDOWN_TIMEOUT_S, shutdown_timeout_s);
+        file.set_optional(keys::program::HANG_TIMEOUT, self.hang_timeout.as_deref());
+        file.set_optional(keys::program::COPY_STATE, self.copy_state.as_deref());
+        file.set_optional(keys::queue::TIME_LIMIT, self.time_limit.as_deref());
         if !self.allowed.is_empty() {
-            keys.set(ALLOW_PATH, Array::from_iter(&self.allowed));
+            file.set(keys::train::ALLOW, Array::from_iter(&self.allowed));
         }
         if self.kind != RequestedKind::Script {
-            self.run.add_keys(&mut keys);
+            self.run.add_keys(&mut file);
         }
-        keys.text
+        file.text
     }
 
     /// Returns what a cluster needs to turn the job into the other kind.
@@ -182,49 +180,49 @@ impl ProgramRequest {
 }
 
 impl RequestedKind {
-    fn add_keys(self, keys: &mut Keys) {
+    fn add_keys(self, file: &mut JobText) {
         let (groups, num_shards) = match self {
             Self::Script | Self::FromSettings => (None, None),
             Self::Run { num_shards } => {
                 if num_shards.is_none() {
-                    keys.set(AUTO_SHARDS_PATH, true);
+                    file.set(keys::train::AUTO_SHARDS, true);
                 }
                 (None, num_shards)
             }
             Self::Groups { groups, num_shards } => (Some(groups), num_shards),
             Self::Adapted { groups, num_shards } => {
-                keys.set(ADAPT_PATH, true);
+                file.set(keys::program::ADAPT, true);
                 (groups, num_shards)
             }
         };
-        keys.set_optional(SHARDS_PATH, num_shards.map(i64::from));
+        file.set_optional(keys::train::LOGICAL_SHARDS, num_shards.map(i64::from));
         let Some(groups) = groups else {
             return;
         };
-        keys.set("program.group_size", i64::from(groups.size));
-        keys.set("program.shadows", groups.has_shadows);
-        keys.set("program.elastic_group", groups.is_elastic);
+        file.set(keys::program::GROUP_SIZE, i64::from(groups.size));
+        file.set(keys::program::SHADOWS, groups.has_shadows);
+        file.set(keys::program::ELASTIC_GROUP, groups.is_elastic);
         if groups.has_strict_order {
-            keys.set("program.strict_reduction_order", true);
+            file.set(keys::program::STRICT_REDUCTION_ORDER, true);
         }
     }
 }
 
 impl EnvironmentRequest {
-    fn add_keys(&self, keys: &mut Keys) {
-        keys.set_optional("program.requirements", self.requirements.as_deref());
-        keys.set_optional(IMAGE_PATH, self.image.as_deref());
+    fn add_keys(&self, file: &mut JobText) {
+        file.set_optional(keys::program::REQUIREMENTS, self.requirements.as_deref());
+        file.set_optional(keys::program::IMAGE, self.image.as_deref());
         if !self.mounts.is_empty() {
             let mounts = self.mounts.iter().map(Mount::to_string);
-            keys.set(MOUNTS_PATH, Array::from_iter(mounts));
+            file.set(keys::program::MOUNTS, Array::from_iter(mounts));
         }
-        keys.set_optional("program.env", self.framework.as_deref());
+        file.set_optional(keys::program::ENV, self.framework.as_deref());
         if !self.variables.is_empty() {
-            keys.set("program.variables", Array::from_iter(&self.variables));
+            file.set(keys::program::VARIABLES, Array::from_iter(&self.variables));
         }
-        keys.set_optional("program.threads", self.threads.map(i64::from));
+        file.set_optional(keys::program::THREADS, self.threads.map(i64::from));
         let preload = self.preload.as_ref().map(Array::from_iter);
-        keys.set_optional("program.preload", preload);
+        file.set_optional(keys::program::PRELOAD, preload);
     }
 }
 
@@ -236,32 +234,35 @@ impl RunOptions {
         self.shards_optimizer || has_fast_reduction || self.is_nondeterministic
     }
 
-    fn add_keys(&self, keys: &mut Keys) {
-        keys.set_optional("program.state_location", self.state_location.as_deref());
+    fn add_keys(&self, file: &mut JobText) {
+        file.set_optional(
+            keys::program::STATE_LOCATION,
+            self.state_location.as_deref(),
+        );
         if self.shards_optimizer {
-            keys.set("workers.redundancy", "shadow");
+            file.set(keys::workers::REDUNDANCY, "shadow");
         }
-        keys.set_optional("train.reduction", self.reduction.as_deref());
+        file.set_optional(keys::train::REDUCTION, self.reduction.as_deref());
         if self.is_nondeterministic {
-            keys.set(DETERMINISTIC_PATH, false);
+            file.set(keys::train::DETERMINISTIC, false);
         }
-        keys.set_optional("checkpoint.every", self.checkpoint_every.as_deref());
+        file.set_optional(keys::checkpoint::EVERY, self.checkpoint_every.as_deref());
     }
 }
 
 /// A job file with one line per key.
 #[derive(Default)]
-struct Keys {
+struct JobText {
     text: String,
 }
 
-impl Keys {
-    fn set(&mut self, path: &'static str, value: impl Into<Value>) {
+impl JobText {
+    fn set(&mut self, path: impl Display, value: impl Into<Value>) {
         let value = value.into();
         self.text += &format!("{path} = {value}\n");
     }
 
-    fn set_optional(&mut self, path: &'static str, value: Option<impl Into<Value>>) {
+    fn set_optional(&mut self, path: impl Display, value: Option<impl Into<Value>>) {
         if let Some(value) = value {
             self.set(path, value);
         }

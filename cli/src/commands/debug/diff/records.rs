@@ -33,8 +33,7 @@ impl Records {
         // The hash of a program's checkpoint also covers its settings and a description of its data.
         // A failed run reports that hash as its own.
         let covers_more = |hash: &str| {
-            kind == JobKind::Run
-                && job.ledger.manifests.iter().any(|it| it.arena_hash == hash)
+            kind == JobKind::Run && job.ledger.manifests.iter().any(|it| it.arena_hash == hash)
         };
         let hashes = saved
             .chain(last)

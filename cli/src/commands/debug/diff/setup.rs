@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_cluster::job::Affects;
+use muster_cluster::job::{Affects, keys};
 use muster_program::snapshot::FileKind;
 use muster_runs::job_record::JobRecord;
 
@@ -85,7 +85,12 @@ fn settings(job: &JobRecord, step: u64) -> Named {
 /// Whether a key of this job can affect its results. A folder can, through the files in it.
 fn is_relevant(job: &JobRecord, name: &str) -> bool {
     let mut entries = job.spec.table().iter();
-    ["program.folder", "program.group_size", "data.source"].contains(&name)
+    [
+        keys::program::FOLDER.path(),
+        keys::program::GROUP_SIZE.path(),
+        "data.source",
+    ]
+    .contains(&name)
         || entries.any(|(key, entry)| key == name && entry.affects != Affects::Nothing)
 }
 

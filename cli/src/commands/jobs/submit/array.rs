@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use muster_cluster::job::queue::MAX_ARRAY_SIZE;
-use muster_cluster::job::{Override, variables};
+use muster_cluster::job::{Override, keys};
 use muster_program::jobs::quoted;
 use muster_runs::notice::warning;
 use muster_runs::request::JobRequest;
@@ -123,8 +123,8 @@ impl Array {
 
     fn overrides(&self, name: &str) -> impl Iterator<Item = Override> {
         let limit = self.limit.map(|limit| limit.to_string());
-        let limit = limit.map(|limit| setting("queue.array_limit", &limit));
-        std::iter::once(setting("queue.array", &quoted(name))).chain(limit)
+        let limit = limit.map(|limit| setting(keys::queue::ARRAY_LIMIT.path(), &limit));
+        std::iter::once(setting(keys::queue::ARRAY.path(), &quoted(name))).chain(limit)
     }
 }
 
@@ -139,10 +139,10 @@ fn set_index(request: &mut JobRequest, array: &str, index: u32) -> Result<(), Fa
     let mut overrides = vec![setting("name", &quoted(&format!("{array}-{index}")))];
     if request.job.is_program() {
         let table = request.job.spec.table();
-        let mut list = table.strings(variables::KEY).unwrap_or_default();
+        let mut list = table.strings(keys::program::VARIABLES).unwrap_or_default();
         list.retain(|variable| split(variable, '=').0 != INDEX_ENV_VAR);
         list.push(format!("{INDEX_ENV_VAR}={index}"));
-        overrides.push(setting(variables::KEY, &toml_list(&list)));
+        overrides.push(setting(keys::program::VARIABLES.path(), &toml_list(&list)));
     }
     Ok(request.job.set(&overrides)?)
 }

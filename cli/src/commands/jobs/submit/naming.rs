@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use muster_client::Client;
 use muster_cluster::ids::JobName;
 use muster_cluster::job::source::Source;
-use muster_cluster::job::{JobSpec, Override};
+use muster_cluster::job::{JobSpec, Override, keys};
 use muster_program::jobs::quoted;
 use muster_proto::{JobState, v1};
 use muster_runs::name_use::{NameUse, filter_for, login_name};
@@ -301,7 +301,11 @@ impl Submission<'_> {
         }
         let mut overrides = vec![Override::for_flag("--name", "name", &quoted(&job_name))];
         if self.array.is_some() {
-            overrides.push(Override::for_flag("--array", "queue.array", &quoted(name)));
+            overrides.push(Override::for_flag(
+                "--array",
+                keys::queue::ARRAY,
+                &quoted(name),
+            ));
         }
         Ok(request.job.set(&overrides)?)
     }
@@ -324,7 +328,7 @@ fn relation(request: &JobRequest, job: &v1::JobView) -> Relation {
     let spec = &request.job.spec;
     let is_shared = spec.checkpoint.folder.as_deref() == Some(Path::new(&job.checkpoint_folder));
     // An earlier release recorded only where the program runs.
-    let program_folder = spec.table().get("program.folder").map(Path::new);
+    let program_folder = spec.table().get(keys::program::FOLDER).map(Path::new);
     let runs_there = recorded.is_only_path() && program_folder == Some(&recorded.folder);
     if is_shared && !request.is_fresh || runs_there {
         return Relation::Same;

@@ -1,8 +1,8 @@
 //! The options of `muster submit` that set the keys of a job's `[queue]` section.
 
 use clap::Args;
-use muster_cluster::job::Override;
 use muster_cluster::job::queue::{Condition, parse_priority, parse_time_limit_ms};
+use muster_cluster::job::{Override, keys};
 use muster_cluster::quantity::format_duration_ms;
 use muster_job::PreparedJob;
 use muster_program::jobs::quoted;
@@ -12,9 +12,13 @@ use crate::job_handle::{Dependencies, Dependency, removed_failure};
 
 /// The option and the job file key of each kind of dependency.
 const DEPENDENCIES: [(&str, &str, Condition); 3] = [
-    ("--after", "queue.after", Condition::Success),
-    ("--after-failure", "queue.after_failure", Condition::Failure),
-    ("--after-any", "queue.after_any", Condition::Any),
+    ("--after", keys::queue::AFTER.path(), Condition::Success),
+    (
+        "--after-failure",
+        keys::queue::AFTER_FAILURE.path(),
+        Condition::Failure,
+    ),
+    ("--after-any", keys::queue::AFTER_ANY.path(), Condition::Any),
 ];
 
 #[derive(Debug, Args)]
@@ -59,12 +63,24 @@ impl QueueFlags {
         let priority = self.priority.map(|priority| priority.to_string());
         let time_limit = self.time_limit.map(format_duration_ms);
         let settings = [
-            ("--priority", "queue.priority", priority),
-            ("--team", "queue.team", text(&self.team)),
-            ("--time-limit", "queue.time_limit", text(&time_limit)),
-            ("--label", "queue.labels", list(&self.label)),
-            ("--gpu-model", "queue.gpu_model", text(&self.gpu_model)),
-            ("--hold", "queue.hold", self.hold.then(|| "true".to_owned())),
+            ("--priority", keys::queue::PRIORITY.path(), priority),
+            ("--team", keys::queue::TEAM.path(), text(&self.team)),
+            (
+                "--time-limit",
+                keys::queue::TIME_LIMIT.path(),
+                text(&time_limit),
+            ),
+            ("--label", keys::queue::LABELS.path(), list(&self.label)),
+            (
+                "--gpu-model",
+                keys::queue::GPU_MODEL.path(),
+                text(&self.gpu_model),
+            ),
+            (
+                "--hold",
+                keys::queue::HOLD.path(),
+                self.hold.then(|| "true".to_owned()),
+            ),
         ];
         let dependencies = DEPENDENCIES
             .into_iter()

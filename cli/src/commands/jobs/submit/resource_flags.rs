@@ -1,7 +1,7 @@
 //! The options that request a job's resources, by setting keys of its `[workers]` section.
 
 use clap::Args;
-use muster_cluster::job::Override;
+use muster_cluster::job::{Override, keys};
 use muster_program::jobs::{quoted, string_array};
 
 #[derive(Debug, Args)]
@@ -32,11 +32,15 @@ impl ResourceFlags {
         let single_machine = self.single_machine.then(|| "true".to_owned());
         let exclude = (!self.exclude.is_empty()).then(|| string_array(&self.exclude));
         let settings = [
-            ("--cpus", "workers.cpus", self.cpus.clone()),
-            ("--memory", "workers.memory", memory),
-            ("--gpus", "workers.gpus", gpus),
-            ("--single-machine", "workers.single_machine", single_machine),
-            ("--exclude", "workers.exclude", exclude),
+            ("--cpus", keys::workers::CPUS.path(), self.cpus.clone()),
+            ("--memory", keys::workers::MEMORY.path(), memory),
+            ("--gpus", keys::workers::GPUS.path(), gpus),
+            (
+                "--single-machine",
+                keys::workers::SINGLE_MACHINE.path(),
+                single_machine,
+            ),
+            ("--exclude", keys::workers::EXCLUDE.path(), exclude),
         ];
         (settings.into_iter())
             .filter_map(|(flag, key, value)| Some(Override::for_flag(flag, key, &value?)))

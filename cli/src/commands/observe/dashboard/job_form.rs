@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use muster_cluster::job::keys;
 use muster_dashboard::{JobForm, ParsedJob, Submitted};
 use muster_runs::process::CURRENT_EXE;
 
@@ -50,7 +51,9 @@ impl JobForm for Form {
             (min, max) => format!("{min} to {max} ranks"),
         };
         let settings = spec.table().settings().with_masked_secrets();
-        let settings = settings.iter().filter(|(key, _)| *key != "data.digest");
+        let settings = settings
+            .iter()
+            .filter(|(key, _)| *key != keys::built_in::DATA_DIGEST);
         let settings = settings.map(|(key, entry)| format!("{key} = {}", entry.text));
         Ok(ParsedJob {
             job: spec.name.to_string(),

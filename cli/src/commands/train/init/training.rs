@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::commands::train::data::toml_value;
+use muster_cluster::job::keys;
 
 /// The general defaults, as `(key, value, comment)`.
 const GENERAL: [(&str, &str, &str); 8] = [
@@ -16,9 +17,9 @@ const GENERAL: [(&str, &str, &str); 8] = [
         "32",
         "Each step's batch is split into shards. Their number is the maximum number of ranks.",
     ),
-    ("train.logical_shards", "4", ""),
+    (keys::train::LOGICAL_SHARDS.path(), "4", ""),
     (
-        "train.epochs",
+        keys::built_in::EPOCHS.path(),
         "200",
         "Validation runs once per epoch, and the best parameters are kept.\n\
          Early stopping: training ends after `patience` evaluations in a row without improvement.",
@@ -36,7 +37,11 @@ impl Training {
     /// Combines the general defaults with a family's.
     pub(super) fn new(family_defaults: &[(&'static str, &'static str)]) -> Self {
         let mut settings = GENERAL.to_vec();
-        let is_stop = |key: &str| matches!(key, "train.epochs" | "train.steps");
+        let is_stop = |key: &str| {
+            keys::built_in::STOP_KEYS
+                .iter()
+                .any(|stop| stop.path == key)
+        };
         if family_defaults.iter().any(|(key, _)| is_stop(key)) {
             settings.retain(|(key, ..)| !is_stop(key) && *key != "train.patience");
         }

@@ -4,7 +4,7 @@ use std::num::NonZero;
 use std::path::Path;
 
 use clap::Args;
-use muster_cluster::job::GroupSpec;
+use muster_cluster::job::{GroupSpec, keys};
 use muster_program::environment::Framework;
 use muster_program::hang::HangPolicy;
 use muster_program::jobs::group_conflict;
@@ -179,10 +179,18 @@ impl ProgramOptions {
         let reduction = self.reduction.as_deref();
         let encrypt = self.encrypt.then_some("true");
         for (flag, path, value) in [
-            ("--state-location host", "program.state_location", location),
-            ("--shard-optimizer", "workers.redundancy", redundancy),
-            ("--reduction fast", "train.reduction", reduction),
-            ("--encrypt", "workers.encrypt", encrypt),
+            (
+                "--state-location host",
+                keys::program::STATE_LOCATION.path(),
+                location,
+            ),
+            (
+                "--shard-optimizer",
+                keys::workers::REDUNDANCY.path(),
+                redundancy,
+            ),
+            ("--reduction fast", keys::train::REDUCTION.path(), reduction),
+            ("--encrypt", keys::workers::ENCRYPT.path(), encrypt),
         ] {
             if let Some(reason) = groups.and_then(|_| group_conflict(path, value?)) {
                 return Err(Failure::bad_input(format!(

@@ -4,10 +4,9 @@ use std::path::Path;
 
 use clap::Args;
 use muster_cluster::device::DeviceSpec;
-use muster_cluster::job::program_settings::{AUTO_SHARDS_PATH, SHARDS_PATH};
 use muster_cluster::job::source::Source;
-use muster_cluster::job::{KindGuess, Override};
-use muster_program::jobs::{ADAPT_PATH, ALLOW_PATH, quoted};
+use muster_cluster::job::{KindGuess, Override, keys};
+use muster_program::jobs::quoted;
 use muster_program::launch::hint::Prediction;
 use muster_program::launch::request::{RequestedKind, RunOptions};
 
@@ -21,10 +20,10 @@ use crate::jobfile::JobArguments;
 
 /// The keys with which `--set` decides the kind of a job.
 const KIND_KEYS: [&str; 4] = [
-    SHARDS_PATH,
-    AUTO_SHARDS_PATH,
-    ADAPT_PATH,
-    "program.group_size",
+    keys::train::LOGICAL_SHARDS.path(),
+    keys::train::AUTO_SHARDS.path(),
+    keys::program::ADAPT.path(),
+    keys::program::GROUP_SIZE.path(),
 ];
 
 /// The options of `muster run` that apply on a cluster.
@@ -69,7 +68,7 @@ impl CommandOptions {
                 self.device,
                 Some(DeviceChoice::Cpu | DeviceChoice::Unmanaged)
             )
-            && setting(set, "workers.device").is_none()
+            && setting(set, keys::workers::DEVICE.path()).is_none()
     }
 
     /// Makes `job` run `command_line`, which is not empty. Returns the values that the job's source
@@ -169,14 +168,22 @@ impl CommandOptions {
         let grace = number(self.shutdown_timeout);
         let hang_timeout = self.program.hang_timeout.as_deref().map(quoted);
         let settings = [
-            ("--threads", "program.threads", threads),
+            ("--threads", keys::program::THREADS.path(), threads),
             (
                 "--max-restarts",
-                "program.restarts",
+                keys::program::RESTARTS.path(),
                 number(self.max_restarts),
             ),
-            ("--shutdown-timeout", "program.shutdown_timeout_s", grace),
-            ("--hang-timeout", "program.hang_timeout", hang_timeout),
+            (
+                "--shutdown-timeout",
+                keys::program::SHUTDOWN_TIMEOUT_S.path(),
+                grace,
+            ),
+            (
+                "--hang-timeout",
+                keys::program::HANG_TIMEOUT.path(),
+                hang_timeout,
+            ),
         ];
         (settings.into_iter())
             .filter_map(|(flag, key, value)| Some(Override::for_flag(flag, key, &value?)))
@@ -194,20 +201,23 @@ fn setting<'a>(set: &'a [String], key: &str) -> Option<&'a str> {
 /// Whether a script's job refuses a `--set` value that a `muster.Run` program's accepts.
 fn is_only_for_run(setting: &str) -> bool {
     let (key, value) = setting.split_once('=').unwrap_or_default();
-    match key.trim() {
-        "train.not_finite" | ALLOW_PATH => false,
-        "train.reduction" => !value.contains("canonical"),
-        "workers.redundancy" => !value.contains("full"),
-        key => key.starts_with("train."),
+    let key = key.trim();
+    if key == keys::train::REDUCTION.path() {
+        !value.contains("canonical")
+    } else if key == keys::workers::REDUNDANCY.path() {
+        !value.contains("full")
+    } else {
+        let for_any_program = [keys::train::NOT_FINITE.path(), keys::train::ALLOW.path()];
+        key.starts_with("train.") && !for_any_program.contains(&key)
     }
 }
 
 /// Returns a guess in which `--set` replaces the options.
 fn guess_with_settings(mut guess: KindGuess, set: &[String]) -> KindGuess {
-    if setting(set, "workers.min").is_some() {
+    if setting(set, keys::workers::MIN.path()).is_some() {
         guess.script_min_ranks = None;
     }
-    if let Some(location) = setting(set, "program.state_location") {
+    if let Some(location) = setting(set, keys::program::STATE_LOCATION.path()) {
         guess.run_state_location = Some(location.to_owned());
     }
     guess

@@ -71,7 +71,7 @@ pub(in crate::attached) struct Welcome {
     pub(in crate::attached) version: u32,
     /// Always true. Without it, the package of 0.6.0 would skip its all-gathers.
     pub(in crate::attached) can_gather: bool,
-    /// The job's `train.not_finite`, if it is set.
+    /// The job's `train.not_finite`, for the package of 0.6.0.
     pub(in crate::attached) not_finite: Option<String>,
     pub(in crate::attached) skip_policy: SkipPolicy,
     /// The path of the shared memory.

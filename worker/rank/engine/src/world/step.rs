@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_cluster::job::keys;
 use muster_trainer::log_warning;
 
 use super::assignment::WorldPlan;
@@ -106,7 +107,7 @@ impl<P: Process> TrainingLoop<P> {
             shards_setting: if self.spec.is_program() {
                 "--shards"
             } else {
-                "train.logical_shards"
+                keys::train::LOGICAL_SHARDS.path()
             },
             current: world.plan.size,
             max: self.spec.workers.max,

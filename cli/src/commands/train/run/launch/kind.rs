@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use muster_cluster::job::variables;
+use muster_cluster::job::keys;
 use muster_local::gpu_pool::GpuPool;
 use muster_local::identity::secret;
 use muster_local::local_job::{LocalJob, discard_if_untrained};
@@ -104,7 +104,8 @@ impl Launch<'_> {
     /// as a torchrun script. Leaving it out would count as a changed setting.
     fn has_stored_default_mark(&self, name: &str) -> Result<bool, Failure> {
         let saved = saved_settings(&self.options.local.runs_dir(true)?, name);
-        Ok(!self.options.is_fresh && saved.is_some_and(|it| it.contains_key(variables::KEY)))
+        Ok(!self.options.is_fresh
+            && saved.is_some_and(|it| it.contains_key(keys::program::VARIABLES.path())))
     }
 
     async fn start_as_script(
