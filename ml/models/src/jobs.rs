@@ -269,11 +269,11 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
     let mut reject = |key: &str, default: &str| {
         let value = resolved
             .table
-            .get(&format!("train.{key}"))
+            .get(format!("train.{key}"))
             .unwrap_or_default();
         let message = format!("{key} = {value:?} is not supported by family {name:?}");
         let expected = format!("only {supporting_families} supports it: set {key} = {default:?}");
-        resolved.refuse(&format!("train.{key}"), format!("{message}; {expected}"));
+        resolved.refuse(format!("train.{key}"), format!("{message}; {expected}"));
     };
     if recipe.train.precision != Precision::F32 {
         reject("precision", "f32");

@@ -452,7 +452,7 @@ pub(super) fn resolve_job(
             section = name.replace(']', ".");
         } else if let Some((key, value)) = line.split_once(" = ") {
             let value = value.trim_matches('"');
-            table.set(&format!("{section}{key}"), value, Affects::State);
+            table.set(format!("{section}{key}"), value, Affects::State);
         }
     }
     let mut take = |key: &str| {
