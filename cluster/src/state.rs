@@ -36,7 +36,7 @@ pub use earlier_outputs::{EarlierOutputs, Move};
 pub use job_files::{EarlierFolders, JobFiles, RecordedProgress, folder_name, is_folder_of};
 pub use ledger::LedgerEntry;
 pub use manifest::{FileRef, FoundCheckpoints, Manifest, Provenance};
-pub use outcome::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
+pub use outcome::{EndCause, Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
 pub use outputs::{
     JobOutputs, OUTPUTS_PREFIX, OutputsRecord, STORING_OUTPUTS, StoredOutputs, WorkerOutputs,
     generation_of_archive,
@@ -344,6 +344,7 @@ impl Job {
         Outcome {
             kind,
             reason,
+            cause: None,
             step: self.committed_step(),
             arena_hash: text(|manifest| &manifest.arena_hash),
             optimizer_hash: text(|manifest| &manifest.optimizer_hash),

@@ -211,6 +211,7 @@ pub(crate) fn outcome(kind: OutcomeKind, step: u64) -> Outcome {
     Outcome {
         kind,
         reason: String::new(),
+        cause: None,
         step: Step(step),
         arena_hash: String::new(),
         optimizer_hash: String::new(),

@@ -50,7 +50,7 @@ pub use state::{
     decode_job_state, decode_member, decode_snapshot, encode_job_state, encode_member,
     encode_snapshot, job_from_snapshot, job_to_snapshot, response_from_proto, response_to_proto,
 };
-pub use values::{finish, job_name, outcome, request_id, stop_reason, worker_name};
+pub use values::{end_cause, finish, job_name, outcome, request_id, stop_reason, worker_name};
 pub use worker::{node, register};
 pub use world::{placements, ranges_from_proto, ranges_to_proto};
 

@@ -13,9 +13,9 @@ mod repetition;
 
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::program_settings::NO_TRAINING_REASON;
 use muster_cluster::job::source::{CODE, EDITED, INPUT_RECORD, LEFT_LOOP, RERUN, Source};
 use muster_cluster::job::spec::StopSpec;
+use muster_cluster::state::EndCause;
 use muster_cluster::text::format_count;
 use muster_program::input_record::Rerun;
 use muster_program::jobs::ProgramSpec;
@@ -359,7 +359,7 @@ pub(crate) fn code_after(revision: &JobSpec, sources: &Sources, edited: &[String
 
 /// Warns if a job has completed without a step, although its program or settings had changed.
 pub fn warn_if_untrained(view: &v1::JobView) {
-    if view.reason != NO_TRAINING_REASON {
+    if view.end_cause() != Some(EndCause::NoTraining) {
         warn_untrained(&view.job, &view.untrained_changes);
     }
 }

@@ -12,12 +12,6 @@ pub const DEFAULT_SHARDS: u32 = 8;
 /// The value in place of a seed that makes each process use the seed of its script.
 pub const SEED_OF_SCRIPT: &str = "script";
 
-/// The reason of a job whose program has succeeded without a training loop.
-pub const NO_TRAINING_REASON: &str = "the program exited without training";
-
-/// The start of the reason of a job whose program has left its loop with steps remaining.
-pub const LEFT_LOOP_REASON: &str = "the program left its training loop";
-
 /// The settings that a program passes to `muster.Run`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProgramSettings {

@@ -11,6 +11,8 @@ pub struct Outcome {
     pub kind: OutcomeKind,
     /// The reason, in one sentence; empty if the kind needs no explanation.
     pub reason: String,
+    /// The same as a value, if it affects what a later command does with the job.
+    pub cause: Option<EndCause>,
     /// The number of steps applied to the final state.
     pub step: Step,
     /// BLAKE3 of the parameters, in hex.
@@ -26,6 +28,33 @@ pub struct Outcome {
     /// Set if the job failed because the user's program failed, or if the program of a finished job
     /// failed when it ran again.
     pub program_failure: Option<ProgramFailure>,
+}
+
+/// A way in which a program completes without training its last step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EndCause {
+    /// It has succeeded without a training loop, as for `--help`.
+    NoTraining,
+    /// It has left its loop with steps remaining.
+    LeftLoop,
+}
+
+impl EndCause {
+    /// Returns the start of the outcome's reason. Stored records have this text, so it must not change.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::NoTraining => "the program exited without training",
+            Self::LeftLoop => "the program left its training loop",
+        }
+    }
+
+    /// Returns the cause of a record that has only the text: an event, or an outcome of 0.6.0.
+    #[must_use]
+    pub fn of_stored_reason(reason: &str) -> Option<Self> {
+        let mut causes = [Self::NoTraining, Self::LeftLoop].into_iter();
+        causes.find(|cause| reason.starts_with(cause.text()))
+    }
 }
 
 /// The failure of a user's program on one rank.

@@ -34,7 +34,7 @@ pub fn hints(draft: &JobDraft) -> Result<DataHints, Error> {
 /// Whether a job file sets any hint, which requires inspecting the data file.
 #[must_use]
 pub fn has_hints(draft: &JobDraft) -> bool {
-    all_hint_keys().any(|key| draft.value(&key_path(key.name)).is_some())
+    all_hint_keys().any(|key| draft.value(key_path(key.name)).is_some())
 }
 
 /// Rejects invalid hints. Also rejects hints if the data file was hashed but not inspected, because
@@ -47,7 +47,7 @@ pub fn validate_hints(resolved: &mut Resolved<'_>, data_digest: &str) {
     };
     let draft = resolved.draft();
     let (_, mut key_errors) = parse_hints(draft, format);
-    let value = |key: &Key| draft.value(&key_path(key.name));
+    let value = |key: &Key| draft.value(key_path(key.name));
     let first_hint = hint_keys(format).find(|key| value(key).is_some());
     if let Some(key) = first_hint
         && !data_digest.is_empty()
@@ -102,7 +102,7 @@ fn key_path(name: &str) -> String {
 
 fn report_errors(resolved: &mut Resolved<'_>, key_errors: Vec<KeyError>) {
     for (name, message) in key_errors {
-        resolved.refuse(&key_path(name), message);
+        resolved.refuse(key_path(name), message);
     }
 }
 

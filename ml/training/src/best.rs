@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::{Table, TableError};
+use muster_cluster::state::EndCause;
 use serde::{Deserialize, Serialize};
 
 /// The validation metrics at one step. Which metrics are present depends on the job's objective.
@@ -128,6 +129,8 @@ pub struct BestStatus {
     pub best: Option<Score>,
     /// The reason for stopping before the last step, if any.
     pub early_end: Option<String>,
+    /// That reason as a value, if it has one.
+    pub cause: Option<EndCause>,
 }
 
 #[cfg(test)]

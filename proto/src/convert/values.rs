@@ -4,7 +4,9 @@
 //! `arena_hash` is the hash of all parameters.
 
 use muster_cluster::ids::{Generation, JobName, RankId, Step, WorkerName};
-use muster_cluster::state::{Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal};
+use muster_cluster::state::{
+    EndCause, Outcome, OutcomeKind, ProgramFailure, StopReason, StopSignal,
+};
 
 use super::error::{BadMessage, invalid};
 use crate::v1;
@@ -88,6 +90,7 @@ pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::F
         generation: generation.0,
         kind: kind.into(),
         reason: outcome.reason.clone(),
+        cause: v1::EndCause::from(outcome.cause).into(),
         step: outcome.step.0,
         arena_hash: outcome.arena_hash.clone(),
         optimizer_hash: outcome.optimizer_hash.clone(),
@@ -99,6 +102,35 @@ pub fn finish(job: &JobName, generation: Generation, outcome: &Outcome) -> v1::F
             exit_code: failure.exit_code.into(),
             step: failure.step.map(|step| step.0),
         }),
+    }
+}
+
+impl From<Option<EndCause>> for v1::EndCause {
+    fn from(cause: Option<EndCause>) -> Self {
+        match cause {
+            None => Self::Unspecified,
+            Some(EndCause::NoTraining) => Self::NoTraining,
+            Some(EndCause::LeftLoop) => Self::LeftLoop,
+        }
+    }
+}
+
+/// Reads the cause of a job's end from a message that also has its `reason`.
+#[must_use]
+pub fn end_cause(cause: v1::EndCause, reason: &str) -> Option<EndCause> {
+    match cause {
+        v1::EndCause::Unspecified => EndCause::of_stored_reason(reason),
+        v1::EndCause::NoTraining => Some(EndCause::NoTraining),
+        v1::EndCause::LeftLoop => Some(EndCause::LeftLoop),
+    }
+}
+
+impl v1::JobView {
+    /// Returns the way in which the job's program has completed early, if it has.
+    #[must_use]
+    pub fn end_cause(&self) -> Option<EndCause> {
+        let cause = self.outcome.as_ref().map(v1::Finish::cause);
+        end_cause(cause.unwrap_or_default(), &self.reason)
     }
 }
 
@@ -121,6 +153,7 @@ pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
     };
     Ok(Outcome {
         kind,
+        cause: end_cause(message.cause(), &message.reason),
         reason: message.reason,
         step: Step(message.step),
         arena_hash: message.arena_hash,
@@ -133,4 +166,40 @@ pub fn outcome(message: v1::Finish) -> Result<Outcome, BadMessage> {
             Some(failure.in_step(message.step.map(Step)))
         }),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn end_cause_is_stored_as_a_value_and_read_from_the_text_of_older_outcomes() {
+        let message = |cause: v1::EndCause, reason: &str| v1::Finish {
+            job: "job".to_owned(),
+            kind: v1::OutcomeKind::Completed.into(),
+            cause: cause.into(),
+            reason: reason.to_owned(),
+            ..v1::Finish::default()
+        };
+        let reworded = message(v1::EndCause::LeftLoop, "any text");
+        let read = outcome(reworded.clone()).unwrap();
+        assert_eq!(
+            finish(&job_name("job").unwrap(), Generation(0), &read),
+            reworded
+        );
+        for (reason, cause) in [
+            (
+                "the program left its training loop after step 7",
+                Some(EndCause::LeftLoop),
+            ),
+            (
+                "the program exited without training",
+                Some(EndCause::NoTraining),
+            ),
+            ("the program called run.stop() after step 7", None),
+        ] {
+            let stored = message(v1::EndCause::Unspecified, reason);
+            assert_eq!(outcome(stored).unwrap().cause, cause, "{reason}");
+        }
+    }
 }

@@ -2,9 +2,9 @@
 //! refused, and an unchanged one is checked, because the record can only name changes.
 
 use muster_cluster::job::JobSpec;
-use muster_cluster::job::program_settings::{LEFT_LOOP_REASON, NO_TRAINING_REASON};
 use muster_cluster::job::source::LEFT_LOOP;
 use muster_cluster::job::spec::StopSpec;
+use muster_cluster::state::EndCause;
 use muster_program::input_record::Rerun;
 use muster_proto::JobState;
 
@@ -20,7 +20,7 @@ const NEW_JOB_ADVICE: &str = "pass --fresh to train again, or choose another nam
 /// Whether a job has completed, or has failed after its last step.
 pub(super) fn is_finished(job: &JobRecord) -> bool {
     let has_completed =
-        job.view.state == JobState::Completed && job.view.reason != NO_TRAINING_REASON;
+        job.view.state == JobState::Completed && job.view.end_cause() != Some(EndCause::NoTraining);
     has_completed || is_at_end(job)
 }
 
@@ -57,7 +57,7 @@ pub(super) async fn review(
     let Repetition { job, spec, .. } = *repetition;
     let name = &job.name;
     let was_marked = job.spec.table().source_value(LEFT_LOOP).is_some();
-    changes.has_left_loop = was_marked || job.view.reason.starts_with(LEFT_LOOP_REASON);
+    changes.has_left_loop = was_marked || job.view.end_cause() == Some(EndCause::LeftLoop);
     let decision = Box::pin(repetition.decide()).await?;
     let trains_on = is_forced(spec) || decision.is_none() && !repetition.is_requested;
     if changes.has_left_loop && trains_on {

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use muster_cluster::job::program_settings::NO_TRAINING_REASON;
 use muster_cluster::job::{JobSpec, keys};
+use muster_cluster::state::EndCause;
 use muster_program::input_record::Rerun;
 use muster_program::snapshot::{FileKind, name_some};
 use muster_proto::JobState;
@@ -47,8 +47,9 @@ impl Repetition<'_> {
         let outcome = view.outcome.as_ref();
         let has_failure = outcome.is_some_and(|it| it.program_failure.is_some());
         // A program that has exited without training, as for `--help`, has written no results.
-        let has_succeeded =
-            view.state == JobState::Completed && view.reason != NO_TRAINING_REASON && !has_failure;
+        let has_succeeded = view.state == JobState::Completed
+            && view.end_cause() != Some(EndCause::NoTraining)
+            && !has_failure;
         let changes = self.last.all();
         let was_accepted = has_succeeded && changes.is_empty();
         if !was_accepted && !self.trained.of_training().is_empty() {

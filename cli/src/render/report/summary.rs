@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use muster_client::reasons;
-use muster_cluster::job::program_settings::NO_TRAINING_REASON;
+use muster_cluster::state::EndCause;
 use muster_cluster::text::format_count;
 use muster_data::BASELINES;
 use muster_inference::Score;
@@ -95,7 +95,7 @@ impl EventFormatter {
             return Vec::new();
         };
         let job = &event.job;
-        if reason == NO_TRAINING_REASON {
+        if EndCause::of_stored_reason(reason) == Some(EndCause::NoTraining) {
             return vec![format!("{job} {state}: {reason}")];
         }
         // A failed run has usually completed a few steps since its last checkpoint.

@@ -217,6 +217,7 @@ fn done_outcome(job: &Job, done: v1::Done, peak_memory_bytes: Vec<u64>) -> Outco
     };
     Outcome {
         kind,
+        cause: muster_proto::convert::end_cause(done.cause(), &done.early_end),
         reason: done.early_end,
         step: Step(done.step),
         arena_hash: done.arena_hash,

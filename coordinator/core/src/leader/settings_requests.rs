@@ -3,7 +3,7 @@
 
 use muster_cluster::command::{Command, OutcomeKind};
 use muster_cluster::job::ProgramSettings;
-use muster_cluster::job::program_settings::NO_TRAINING_REASON;
+use muster_cluster::state::{EndCause, Outcome};
 use muster_cluster::state::{Job, Phase, World};
 
 use super::pending::{Proposal, ProposalKind};
@@ -70,7 +70,11 @@ pub(crate) fn answer(
              it must call run.steps on every start";
         job.failed(reason.to_owned(), None)
     } else if have_all_exited {
-        job.outcome_at_checkpoint(OutcomeKind::Completed, NO_TRAINING_REASON.to_owned())
+        let cause = EndCause::NoTraining;
+        Outcome {
+            cause: Some(cause),
+            ..job.outcome_at_checkpoint(OutcomeKind::Completed, cause.text().to_owned())
+        }
     } else if ranks.contains(&Started::ExitedWithoutTraining) {
         let reason = "the program trains on some ranks, but has exited on others; every rank must \
              call run.steps";

@@ -75,6 +75,7 @@ impl Trainer {
             .map(|best| self.step.0.saturating_sub(best.step) / interval);
         BestStatus {
             best,
+            cause: None,
             early_end: num_without_improvement.and_then(|num_without_improvement| {
                 selection.reason_to_stop(num_without_improvement)
             }),

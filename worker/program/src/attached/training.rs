@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use muster_cluster::job::program_settings::LEFT_LOOP_REASON;
 use muster_cluster::segments::NUM_SEGMENTS;
+use muster_cluster::state::EndCause;
 use muster_training::PartHook;
 use muster_training::best::BestStatus;
 use muster_training::checkpoint::{CheckpointError, Files};
@@ -258,11 +258,12 @@ impl Evaluation for ProgramTrainer {
             .agreed_end
             .filter(|_| self.progress.step.0 < self.hello.total_steps && !self.is_exhausted);
         let reason = end.map(|end| match end {
-            EarlyEnd::LoopExited => LEFT_LOOP_REASON,
+            EarlyEnd::LoopExited => EndCause::LeftLoop.text(),
             EarlyEnd::Requested => "the program called run.stop()",
         });
         BestStatus {
             best: None,
+            cause: (end == Some(EarlyEnd::LoopExited)).then_some(EndCause::LeftLoop),
             early_end: reason.map(|reason| format!("{reason} after step {}", self.progress.step)),
         }
     }

@@ -67,7 +67,7 @@ fn parse_list<T>(
     parse: fn(&str) -> Option<T>,
     expected: &str,
 ) -> Result<Vec<T>, (&'static str, String)> {
-    let Some(Value::TextList(items)) = draft.value(&format!("data.{key}")) else {
+    let Some(Value::TextList(items)) = draft.value(format!("data.{key}")) else {
         return Ok(Vec::new());
     };
     let problem = |item: &str| format!("data.{key} has {}; expected {expected}", quoted(item));

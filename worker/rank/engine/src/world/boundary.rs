@@ -249,6 +249,7 @@ impl<P: Process> TrainingLoop<P> {
         });
         let mut done = v1::Done {
             early_end: best_status.early_end.unwrap_or_default(),
+            cause: v1::EndCause::from(best_status.cause).into(),
             step: self.trainer.step().0,
             stopped,
             arena_hash: parameter_hash,
