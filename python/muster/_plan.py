@@ -19,7 +19,22 @@ _OLD_COMMAND_VARIABLES = ("MUSTER_PROGRAM", "MUSTER_SHARDS_FILE")
 # The value of `seed` that lets the program choose.
 SEED_OF_SCRIPT = "script"
 
+# The error of a program whose rank speaks an older protocol.
+OLD_COMMAND = "the muster command is older than this Python package; install the same version of both"
+
 Kind = Literal["script", "run", "groups"]
+
+
+@dataclass(frozen=True)
+class JobKeys:
+    """The job's keys in ``[train]`` that the package reads. ``cluster/src/job/keys/train.rs`` declares them.
+
+    A key is None if the job does not set it.
+    """
+
+    not_finite: Literal["skip", "stop"] | None = None
+    audit_every: int | None = None
+    deterministic: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -43,6 +58,7 @@ class LaunchPlan:
     has_gpu: bool = False
     # The names of the refusals that the user has turned into warnings.
     allowed: Sequence[str] = ()
+    keys: JobKeys = JobKeys()
 
     # The rank's socket. This and the following fields apply only to the kinds "run" and "groups".
     socket: str | None = None
@@ -58,8 +74,6 @@ class LaunchPlan:
     seed: str = SEED_OF_SCRIPT
     # With `--adapt`, the number of processes or replica groups whose global batch the job has.
     adapted_replicas: int | None = None
-    # The job's `train.deterministic`, if it is set.
-    is_deterministic: bool | None = None
     has_master_weights: bool = True
     # The value of GLIBC_TUNABLES, if Muster has chosen it.
     allocator_defaults: str | None = None
@@ -118,14 +132,17 @@ def launch_plan() -> LaunchPlan:
 @lru_cache(maxsize=1)
 def _parse(text: str) -> LaunchPlan:
     values = json.loads(text)
-    # A newer command may have further fields.
-    return LaunchPlan(**{field.name: values[field.name] for field in fields(LaunchPlan) if field.name in values})
+    values["keys"] = JobKeys(**_known_fields(JobKeys, values.get("keys", {})))
+    return LaunchPlan(**_known_fields(LaunchPlan, values))
+
+
+def _known_fields(kind: type[JobKeys | LaunchPlan], values: JsonObject) -> JsonObject:
+    """Leave out the values that only the command or a newer package needs."""
+    return {field.name: values[field.name] for field in fields(kind) if field.name in values}
 
 
 def _plan_without_muster() -> LaunchPlan:
     if any(name in os.environ for name in _OLD_COMMAND_VARIABLES):
         # Each rank's program would train alone.
-        raise SystemExit(
-            "error: the muster command is older than this Python package; install the same version of both"
-        )
+        raise SystemExit(f"error: {OLD_COMMAND}")
     return LaunchPlan(allowed=[name for name in os.environ.get("MUSTER_ALLOW", "").split(",") if name])

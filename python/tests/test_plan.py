@@ -1,11 +1,15 @@
 """Tests of the launch plan, and that nothing else tells a Python process how it was started."""
 
 import re
+import subprocess
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
-from launcher import LauncherTest
-from muster._plan import LaunchPlan, launch_plan
+from launch_plans import planned
+from launcher import MUSTER, LauncherTest
+from muster._groups.connection import Settings
+from muster._plan import JobKeys, LaunchPlan, launch_plan
 
 PYTHON = Path(__file__).resolve().parents[1]
 
@@ -55,6 +59,26 @@ def test_command_without_a_plan_is_refused(monkeypatch, variable):
     monkeypatch.setenv(variable, "value")
     with pytest.raises(SystemExit, match="the muster command is older"):
         launch_plan()
+
+
+def test_replica_group_refuses_a_rank_that_sends_no_keys():
+    with planned(kind="groups", group={"protocol_version": 3}), pytest.raises(SystemExit, match="command is older"):
+        Settings.from_plan()
+
+
+class KeysTest(LauncherTest):
+    def test_every_field_is_a_key_of_the_train_section(self):
+        reference = subprocess.check_output([MUSTER, "job-reference", "--program"], text=True)
+        section = reference.partition("[train]")[2].partition("\n[")[0]
+        declared = set(re.findall(r"^# (\w+) = ", section, re.MULTILINE))
+        self.assertLessEqual({field.name for field in fields(JobKeys)}, declared)
+
+    def test_program_gets_the_values_with_their_types(self):
+        settings = ["not_finite=skip", "audit_every=7", "deterministic=false", "skip_steps=['3']"]
+        folder = self.folder(main="from muster._plan import launch_plan; print(launch_plan().keys)")
+        launcher = self.launch(folder, "--shards=1", *(f"--set=train.{setting}" for setting in settings))
+        launcher.wait()
+        self.assertIn("JobKeys(not_finite='skip', audit_every=7, deterministic=False)", launcher.read())
 
 
 class OldPackageTest(LauncherTest):

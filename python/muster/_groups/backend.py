@@ -284,7 +284,7 @@ class GroupBackend(Backend):
 
     def _begin_program_command(self, command: Command) -> None:
         self._first_group.on_command(_PROGRAM_COMMANDS[command["name"]], in_first_group=command["in_first_group"])
-        if interval := self._settings.audit_every:
+        if interval := launch_plan().keys.audit_every:
             self._accumulator.is_audited = (self._context.step + 1) % interval == 0
             self._accumulator.is_recomputing = command["name"] == "recompute"
 

@@ -15,9 +15,12 @@ from typing import Any
 from muster._host import progress
 from muster._host.rank import Rank
 from muster._host.relaunch import second_loop_error
-from muster._plan import launch_plan
+from muster._plan import OLD_COMMAND, launch_plan
 from muster._serialize import dumps, loads
 from muster._types import JsonObject
+
+# Ranks have sent the job's keys in the launch plan since this version.
+_PROTOCOL_VERSION = 4
 
 Command = dict[str, Any]
 
@@ -29,8 +32,6 @@ class Settings:
     num_shards: int
     # The most shards that a group computes while the job has all of its groups.
     usual_num_shards: int | None
-    not_finite: str | None
-    audit_every: int | None
     skip_policy: JsonObject | None
     is_elastic: bool
     in_first_group: bool
@@ -43,6 +44,8 @@ class Settings:
     @staticmethod
     def from_plan() -> "Settings":
         values: Any = launch_plan().group or {}
+        if values and values["protocol_version"] < _PROTOCOL_VERSION:
+            raise SystemExit(f"error: {OLD_COMMAND}")
         return Settings(**{field.name: values.get(field.name) for field in fields(Settings)})
 
 
@@ -54,7 +57,6 @@ class Connection:
             raise second_loop_error()
         Rank.is_connected = True
         self.num_shards = num_slices
-        self.not_finite = settings.not_finite
         self.skip_policy = settings.skip_policy
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.settimeout(None)

@@ -10,7 +10,7 @@ from muster._plan import launch_plan
 
 def choose_determinism(*, by_argument: bool, computes_on_device: bool) -> bool:
     """Apply the job's setting, or else the program's. Returns whether results are meant to be reproducible."""
-    by_job = launch_plan().is_deterministic
+    by_job = launch_plan().keys.deterministic
     is_deterministic = by_argument if by_job is None else by_job
     # `muster bench` measures both ways.
     override = launch_plan().bench_settings.get("deterministic")

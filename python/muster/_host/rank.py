@@ -21,7 +21,7 @@ from muster._host.files import accessible_path
 from muster._host.relaunch import require_ranks, second_loop_error
 from muster._host.startup import refusal
 from muster._host.tree import parent_and_sibling
-from muster._plan import launch_plan
+from muster._plan import OLD_COMMAND, launch_plan
 from muster._tensors.memory import create_file, map_file
 from muster._types import JsonObject
 
@@ -92,8 +92,6 @@ class Endpoint(Protocol):
     # Forked children must close these sockets. While any copy is open, the rank considers the
     # program alive.
     sockets: list[socket.socket]
-    # The job's `train.not_finite`, if it is set.
-    not_finite: str | None
     # The rank's `SkipPolicy`, or None if the host does not detect spikes.
     skip_policy: JsonObject | None
 
@@ -155,8 +153,7 @@ class Rank:
         (welcome_length,) = struct.unpack("<I", _receive_exactly(self._connection, 4))
         welcome = json.loads(_receive_exactly(self._connection, welcome_length))
         if welcome["version"] < _VERSION:
-            raise SystemExit("the muster command is older than this Python package; install the same version of both")
-        self.not_finite: str | None = welcome["not_finite"]
+            raise SystemExit(OLD_COMMAND)
         self.skip_policy: JsonObject | None = welcome["skip_policy"]
         self.resident: JsonObject | None = welcome["resident"]
         self._pid = os.getpid()
@@ -261,7 +258,6 @@ class InProcessHost:
         self._sums: dict[tuple[int, int], Tensor] = {}
         # The buffers of partial sums that are no longer needed. Reusing them avoids page faults.
         self._free_buffers: list[Tensor] = []
-        self.not_finite: str | None = None
         self.skip_policy: JsonObject | None = None
         self.resident: JsonObject | None = None
         self._payloads: list[bytes] = []

@@ -21,6 +21,7 @@ from muster._host.rank import Endpoint, ShardResult
 from muster._loop.actions import Action, Compute, Seek, Update
 from muster._loop.context import RunContext
 from muster._loop.spikes import SpikeCheck, is_unmeasured, shard_values
+from muster._plan import launch_plan
 from muster._probe.profiler import COMPUTING, DATA, MUSTER, PROFILER, REDUCTION, UPDATING
 from muster._reduction.buffer_changes import apply_changes, take_changes
 from muster._reduction.exchange import Exchange, HostExchange
@@ -69,7 +70,7 @@ class Step:
         self._num_shards = host.num_shards
         self._next_action = next_action
         state = context.state
-        not_finite = host.not_finite or context.settings.not_finite
+        not_finite = launch_plan().keys.not_finite or context.settings.not_finite
         self._gradients = self._gradients_type(state, context.reads, not_finite, host.num_shards)
         self._spikes = SpikeCheck(host, state.position)
         if self._spikes.may_skip:

@@ -188,7 +188,7 @@ class Fit:
             deterministic=trainer._deterministic,
         )
         if is_on_device(trainer.lightning_module.device):
-            if not trainer._deterministic and launch_plan().is_deterministic is None:
+            if not trainer._deterministic and launch_plan().keys.deterministic is None:
                 message = "with deterministic=False, results vary from run to run; remove it for identical results"
                 run.warnings.warn("deterministic", message, kind="accepted")
             elif wants_benchmark and not torch.backends.cudnn.benchmark:
