@@ -10,13 +10,11 @@ import time
 import unittest
 from pathlib import Path
 
-MUSTER = os.environ.get("MUSTER", "")
-TIMEOUT_S = 120
+from local_cluster import LONG_DETECT_MS, SHORT_DETECT_MS, TIMEOUT_S, Cluster, process_tree
 
-# The default heartbeat timeout of tests. A busy machine can stall a process for seconds, which is not a failure.
-LONG_DETECT = "--detect-ms=10000"
-# The heartbeat timeout of tests that wait for it to expire, or for a delay that derives from it.
-SHORT_DETECT = "--detect-ms=1000"
+MUSTER = os.environ.get("MUSTER", "")
+LONG_DETECT = f"--detect-ms={LONG_DETECT_MS}"
+SHORT_DETECT = f"--detect-ms={SHORT_DETECT_MS}"
 
 
 def with_default_detect(*arguments):
@@ -69,13 +67,7 @@ class Launcher:
 
     def processes(self):
         """Return the ids of the launcher and all its descendants."""
-        found = [self.process.pid]
-        for pid in found:
-            with contextlib.suppress(OSError):
-                for task in os.listdir(f"/proc/{pid}/task"):
-                    with contextlib.suppress(OSError):
-                        found.extend(map(int, Path(f"/proc/{pid}/task/{task}/children").read_text().split()))
-        return found
+        return process_tree(self.process.pid)
 
     def signal(self, number, pids):
         for pid in pids:
@@ -94,6 +86,12 @@ class LauncherTest(unittest.TestCase):
         for name, source in sources.items():
             Path(folder.name, f"{name}.py").write_text(source)
         return Path(folder.name)
+
+    def create_cluster(self, environment, cwd=None):
+        """Return a ``Cluster`` without daemons, which is closed when the test ends."""
+        cluster = Cluster([MUSTER], environment, cwd)
+        self.addCleanup(cluster.close)
+        return cluster
 
     def launch(self, folder, *options, command=(sys.executable, "main.py"), **variables):
         launcher = Launcher(folder, ["--name", "job", *options, "--", *command], variables)

@@ -2,9 +2,7 @@
 
 import json
 import os
-import subprocess
 
-from launcher import LONG_DETECT, MUSTER
 from replay_case import ReplayCase
 from warm_python import warm_python
 
@@ -103,12 +101,7 @@ class RepetitionCase(ReplayCase):
 class ClusterRepetitionCase(RepetitionCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=1", "--port=0", "--json", LONG_DETECT]
-        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
-        self.addCleanup(cluster.wait)
-        self.addCleanup(cluster.stdout.close)
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=1")
 
     def submit(self, *flags, epochs=1, arguments=(), code=0):
         return self.muster("submit", "--name=train", *flags, *self.command(epochs, arguments), code=code)

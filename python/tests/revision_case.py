@@ -1,9 +1,7 @@
 """The base classes of the tests that edit a program and run it again, locally and on a cluster."""
 
 import json
-import subprocess
 
-from launcher import LONG_DETECT, MUSTER
 from replay_case import ReplayCase
 from warm_python import warm_python
 
@@ -76,12 +74,7 @@ class LocalCase(RevisionCase):
 class ClusterCase(RevisionCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", "--workers=1", "--port=0", "--json", LONG_DETECT]
-        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
-        self.addCleanup(cluster.wait)
-        self.addCleanup(cluster.stdout.close)
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=1")
 
     def start(self, epochs, *flags, code=0):
         output = self.muster("submit", *flags, *self.command(epochs), code=code)

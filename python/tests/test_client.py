@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -19,7 +18,8 @@ from pathlib import Path
 from unittest import mock
 
 from launch_plans import plan_variables
-from launcher import LONG_DETECT, MUSTER
+from launcher import MUSTER
+from local_cluster import Cluster, wait_until
 from muster.client import (
     BinaryNotFoundError,
     Client,
@@ -43,13 +43,6 @@ def run_python(source, *options, **variables):
     run = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert run.returncode == 0, run.stderr
     return run.stdout.split()
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def children():
@@ -122,22 +115,9 @@ class ClusterTest(unittest.TestCase):
         cls.addClassCleanup(folder.cleanup)
         cls.folder = Path(folder.name)
         cls.env = {name: str(cls.folder / name) for name in ("MUSTER_STATE", "MUSTER_CACHE", "XDG_CONFIG_HOME")}
-        command = [
-            MUSTER,
-            "up",
-            LONG_DETECT,
-            "--json",
-            "--port=0",
-            "--threads=1",
-            f"--coordinators={cls.num_coordinators}",
-        ]
-        with open(cls.folder / "stderr", "w") as stderr:
-            cluster = subprocess.Popen(command, env={**os.environ, **cls.env}, stdout=subprocess.PIPE, stderr=stderr)
-        cls.addClassCleanup(cluster.communicate, timeout=TIMEOUT_S)
-        cls.addClassCleanup(cluster.terminate)
-        ready = cluster.stdout.readline()
-        assert ready, (cls.folder / "stderr").read_text()
-        cls.coordinators = json.loads(ready)["coordinators"]
+        cls.cluster = Cluster([MUSTER], os.environ | cls.env)
+        cls.addClassCleanup(cls.cluster.close)
+        cls.coordinators = cls.cluster.up("--threads=1", f"--coordinators={cls.num_coordinators}")
         cls.addresses = [member["addr"] for member in cls.coordinators]
         cls.client = Client(cls.addresses, binary=MUSTER, connect_timeout=TIMEOUT_S, env=cls.env)
         cls.job_file = cls.folder / "code/job.toml"
@@ -160,11 +140,6 @@ class ClusterTest(unittest.TestCase):
         gate = self.folder / f"{name}.gate"
         script = 'echo before; until [ -e "$1" ]; do sleep 0.05; done; echo after'
         return self.submit(name, script, gate, **options), gate
-
-    def muster(self, *arguments):
-        """Run a command that the client does not wrap, and return its output."""
-        command = [MUSTER, *arguments, f"--coordinator={','.join(self.addresses)}"]
-        return subprocess.check_output(command, env={**os.environ, **self.env}, text=True, timeout=TIMEOUT_S)
 
     def wait_for_state(self, job, state):
         wait_until(lambda: self.client.status(job).state == state)
@@ -334,8 +309,8 @@ except ModuleNotFoundError as error:
     def test_wait_survives_a_suspension(self):
         policy = self.folder / "policy.toml"
         policy.write_text('min_run_time = "0s"\n')
-        self.muster("policy", "set", policy)
-        self.addCleanup(self.muster, "policy", "clear")
+        self.cluster.run("policy", "set", policy)
+        self.addCleanup(self.cluster.run, "policy", "clear")
         job, gate = self.submit_gated("low")
         wait_until(lambda: self.output(job) == ["before"])
         with ThreadPoolExecutor() as pool:
@@ -343,7 +318,7 @@ except ModuleNotFoundError as error:
             self.client.wait(self.submit("urgent", priority=9), TIMEOUT_S)
             gate.touch()
             self.assertEqual(result.result().state, "completed")
-        self.assertIn('"event":"suspended"', self.muster("logs", "low", "--events"))
+        self.assertIn('"event":"suspended"', self.cluster.run("logs", "low", "--events"))
 
     def test_placement_and_hold(self):
         job = self.submit("placed", labels={"rack": "r7"})
@@ -369,7 +344,7 @@ class FailoverTest(ClusterTest):
     def test_wait_survives_a_leader_change(self):
         job, gate = self.submit_gated("failover")
         self.wait_for_state(job, "running")
-        leader = json.loads(self.muster("coordinator", "status", "--json"))["leader"]
+        leader = json.loads(self.cluster.run("coordinator", "status", "--json"))["leader"]
         with ThreadPoolExecutor() as pool:
             result = pool.submit(self.client.wait, job, TIMEOUT_S)
             wait_until(is_any_thread_waiting)

@@ -2,12 +2,12 @@
 
 import json
 import os
-import re
 import subprocess
 from pathlib import Path
 
 import pytest
-from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LauncherTest
+from local_cluster import private_environment
 from warm_python import warm_python
 
 PACKAGE = str(Path(__file__).resolve().parents[1])
@@ -35,29 +35,19 @@ class PipelinesOnRanksTest(LauncherTest):
 
     def test_three_ranks_survive_kills_and_the_ledger_counts_the_samples(self):
         folder = self.folder()
-        environment = {**os.environ, "PYTHONPATH": PACKAGE, "MUSTER_STATE": str(folder / "state")}
-        environment["KILLS"] = "finish-6 update-9 forward-14"
-        options = {"cwd": folder, "env": environment, "stdout": subprocess.PIPE, "text": True}
-        command = [MUSTER, "up", LONG_DETECT, "--workers", "3", "--port", "0"]
-        cluster = subprocess.Popen(command, stderr=subprocess.STDOUT, **options)
-        self.addCleanup(cluster.communicate)
-        self.addCleanup(cluster.terminate)
-        ready = next(line for line in cluster.stdout if line.startswith("ready"))
-        environment["MUSTER_COORDINATOR"] = re.search("=([^,]+)", ready)[1]
-
-        def muster(*arguments):
-            return subprocess.run([MUSTER, *arguments], check=True, timeout=TIMEOUT_S, **options).stdout
-
+        environment = private_environment(self.folder(), PYTHONPATH=PACKAGE, KILLS="finish-6 update-9 forward-14")
+        cluster = self.create_cluster(environment, folder)
+        cluster.up("--workers=3")
         program = json.dumps(self.command)
         settings = f"program.command = {program}\nworkers = {{ min = 3, max = 3 }}\ntrain.logical_shards = 4"
         (folder / "job.toml").write_text(f'name = "job"\n{settings}')
-        muster("submit", "job.toml")
-        muster("wait", "job")
+        cluster.run("submit", "job.toml")
+        cluster.run("wait", "job")
         result = json.loads((folder / "result").read_text())
         self.assertEqual((result, result[1], len(result[2])), (self.in_process(), 20, 5))
         self.assertEqual(len(list(folder.glob("*-[0-9]*"))), 3)
-        events = [json.loads(line) for line in muster("logs", "job", "--events", "--json").splitlines()]
+        events = [json.loads(line) for line in cluster.run("logs", "job", "--events", "--json").splitlines()]
         steps = [(event["step"], event["total_steps"]) for event in events if event["event"] == "step"]
         self.assertEqual(steps, [(number + 1, 0) for number in range(20)])
         self.assertEqual({event["step"] for event in events if event["event"] == "evaluated"}, {3, 6, 12, 16, 20})
-        self.assertIn("samples: 68 read, in 5 complete epochs", muster("ledger", "job", "--verify"))
+        self.assertIn("samples: 68 read, in 5 complete epochs", cluster.run("ledger", "job", "--verify"))

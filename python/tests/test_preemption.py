@@ -1,13 +1,10 @@
 """A PyTorch program that a higher-priority job suspends resumes with its undisturbed result."""
 
 import json
-import os
-import re
-import subprocess
-import time
 from pathlib import Path
 
-from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
+from launcher import LauncherTest
+from local_cluster import private_environment, wait_until
 from warm_python import warm_python
 
 PACKAGE = Path(__file__).resolve().parents[1]
@@ -37,23 +34,11 @@ class PreemptionTest(LauncherTest):
     def test_suspended_program_repeats_no_step_and_keeps_its_result(self):
         folder = self.folder()
         code = self.folder(main=SOURCE)
-        environment = {**os.environ, "PYTHONPATH": str(PACKAGE), "FOLDER": str(folder)}
-        environment.update(MUSTER_STATE=str(folder / "state"), XDG_CONFIG_HOME=str(folder / "config"))
-        options = {"cwd": code, "env": environment, "stdout": subprocess.PIPE, "text": True}
-        cluster = subprocess.Popen(
-            [MUSTER, "up", LONG_DETECT, "--workers=1", "--port=0"], stderr=subprocess.STDOUT, **options
-        )
-        self.addCleanup(cluster.communicate)
-        self.addCleanup(cluster.terminate)
-        ready = next(line for line in cluster.stdout if line.startswith("ready"))
-        environment["MUSTER_COORDINATOR"] = re.search("=([^,]+)", ready)[1]
+        cluster = self.create_cluster(private_environment(folder, PYTHONPATH=str(PACKAGE), FOLDER=str(folder)), code)
+        cluster.up()
 
         def muster(line):
-            run = subprocess.run(
-                [MUSTER, *line.split()], stderr=subprocess.PIPE, check=False, timeout=TIMEOUT_S, **options
-            )
-            self.assertEqual(run.returncode, 0, run.stdout + run.stderr)
-            return run.stdout
+            return cluster.run(*line.split())
 
         command = json.dumps([warm_python(), "main.py"])
         (code / "job.toml").write_text(f"program.command = {command}\nworkers.max = 1\ntrain.logical_shards = 2")
@@ -61,10 +46,7 @@ class PreemptionTest(LauncherTest):
         (code / "policy.toml").write_text('min_run_time = "0s"')
         muster("policy set policy.toml")
         muster("submit job.toml --set name=victim")
-        deadline = time.monotonic() + TIMEOUT_S
-        while not (folder / "started").exists():
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.02)
+        wait_until((folder / "started").exists)
         muster("submit urgent.toml --set name=urgent --priority 1")
         muster("submit job.toml --set name=undisturbed --after victim")
 

@@ -5,11 +5,11 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
-from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest, with_default_detect
+from launcher import TIMEOUT_S, LauncherTest, with_default_detect
+from local_cluster import wait_until
 
 TESTS = Path(__file__).resolve().parent
 
@@ -67,7 +67,7 @@ class RequirementsTest(LauncherTest):
         self.write({"mine/mine.py": "VALUE = 'a'"})
         write_wheel(self.project / "wheels", "tiny", "1", {"tiny.py": "VALUE = 1"}, ["muster-train"])
         write_wheel(self.project / "wheels", "muster_train", "9", {"muster/__init__.py": "1 / 0"})
-        self.environment = {
+        environment = {
             **{name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
             "MUSTER_STATE": f"{self.root}/state",
             "MUSTER_CACHE": f"{self.root}/cache",
@@ -76,38 +76,22 @@ class RequirementsTest(LauncherTest):
             "UV_OFFLINE": "1",
             "UV_PYTHON": sys.executable,
         }
+        self.cluster = self.create_cluster(environment, cwd=self.project)
 
     def write(self, files):
         for name, text in files.items():
             (self.project / name).write_text(text)
 
-    def run_command(self, *command, code=0):
-        result = subprocess.run(
-            command, cwd=self.project, env=self.environment, capture_output=True, text=True, timeout=TIMEOUT_S
-        )
-        self.assertEqual(result.returncode, code, result.stdout + result.stderr)
-        return result.stdout + result.stderr
-
     def muster(self, *arguments, code=0):
-        return self.run_command(Path(MUSTER).resolve(), *with_default_detect(*arguments), code=code)
-
-    def start(self, *arguments, **variables):
-        command = [Path(MUSTER).resolve(), *arguments]
-        environment = {**self.environment, **variables}
-        process = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        self.addCleanup(process.communicate)
-        self.addCleanup(process.terminate)
-        return process
+        return self.cluster.run(*with_default_detect(*arguments), code=code, stderr=subprocess.STDOUT)
 
     def start_coordinator(self):
-        options = ["--ready-json", "--listen=127.0.0.1:0", "--gather-ms=0", LONG_DETECT, f"--data={self.root}/data"]
-        ready = json.loads(self.start("coordinator", *options).stdout.readline())
-        self.environment["MUSTER_COORDINATOR"] = ready["addr"]
+        self.cluster.start_coordinator(self.root / "data", "--gather-ms=0")
 
     def start_worker(self, number, **variables):
         """Start a worker that has an address and a cache of its own."""
-        options = ["--join", self.environment["MUSTER_COORDINATOR"], f"--name=w{number}", f"--host=127.0.0.{number}"]
-        return self.start("worker", *options, MUSTER_CACHE=f"{self.root}/cache{number}", **variables)
+        cache = f"{self.root}/cache{number}"
+        return self.cluster.start_worker(f"w{number}", f"--host=127.0.0.{number}", MUSTER_CACHE=cache, **variables)
 
     def submit(self, requirements, code="import tiny", max_ranks=1):
         job = f"name = 'job'\nworkers = {{ min = 1, max = {max_ranks} }}\nprogram.requirements = 'r.txt'\n"
@@ -115,12 +99,6 @@ class RequirementsTest(LauncherTest):
         job += f"program.command = {json.dumps(['python', '-uc', code])}"
         self.write({"job.toml": job, "r.txt": f"--no-index\n{requirements}"})
         return self.muster("submit", "job.toml")
-
-    def wait_until(self, condition):
-        deadline = time.monotonic() + TIMEOUT_S
-        while not condition():
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.05)
 
     def test_environment_is_built_once_and_again_when_an_input_changes(self):
         self.write({"r.txt": "--no-index\n-f wheels\n-r base.txt\n./mine", "base.txt": "tiny==1\nmuster-train"})
@@ -146,7 +124,7 @@ class RequirementsTest(LauncherTest):
         self.assertFalse((self.project / "mine/uv.lock").exists())
 
         self.write({"pyproject.toml": PROJECT})
-        self.run_command("uv", "lock")
+        subprocess.run(["uv", "lock"], cwd=self.project, env=self.cluster.environment, check=True, timeout=TIMEOUT_S)
         write_wheel(self.project / "wheels", "tiny", "2", {"tiny.py": "VALUE = 2"})
         self.assertIn("values 1 a ['mine', 'tiny']", self.muster("run", "--requirements=pyproject.toml", "main.py"))
 
@@ -178,12 +156,12 @@ class RequirementsTest(LauncherTest):
         write_wheel(self.root / "index", "tiny", "1", {"tiny.py": ""})
         first = self.start_worker(1, UV_FIND_LINKS=f"{self.root}/index")
         self.submit("tiny", "import os, time, tiny; print('started'); time.sleep(int(os.getenv('SLEEP_S', 600)))")
-        self.wait_until(lambda: "] started" in self.muster("logs", "job"))
+        wait_until(lambda: "] started" in self.muster("logs", "job"))
         first.terminate()
         first.wait(TIMEOUT_S)
         (self.root / "later").mkdir()
         self.start_worker(2, UV_FIND_LINKS=f"{self.root}/later", SLEEP_S="0")
-        self.wait_until(lambda: "No solution found" in self.muster("logs", "job"))
+        wait_until(lambda: "No solution found" in self.muster("logs", "job"))
         write_wheel(self.root / "later", "tiny", "1", {"tiny.py": ""})
         self.assertIn("completed", self.muster("wait", "job"))
 
@@ -198,10 +176,10 @@ class RequirementsTest(LauncherTest):
         self.start_coordinator()
         self.start_worker(1, PID_FILE=str(pid_file))
         self.submit("./mine")
-        self.wait_until(lambda: pid_file.exists() and pid_file.read_text().endswith("\n"))
-        self.wait_until(lambda: "Building mine" in self.muster("logs", "job"))
+        wait_until(lambda: pid_file.exists() and pid_file.read_text().endswith("\n"))
+        wait_until(lambda: "Building mine" in self.muster("logs", "job"))
         self.muster("cancel", "job")
-        self.wait_until(lambda: not any(Path("/proc", pid).exists() for pid in pid_file.read_text().split()))
+        wait_until(lambda: not any(Path("/proc", pid).exists() for pid in pid_file.read_text().split()))
         self.assertIn("cancelled", self.muster("show", "job"))
 
     def test_machine_that_resolves_other_versions_does_not_join(self):
@@ -210,11 +188,11 @@ class RequirementsTest(LauncherTest):
             write_wheel(self.root / f"index{number}", "tiny", str(number), {"tiny.py": f"VALUE = {number}"})
         self.start_worker(1, UV_FIND_LINKS=f"{self.root}/index1")
         self.submit("tiny", "import time, tiny; print('value', tiny.VALUE); time.sleep(600)", max_ranks=2)
-        self.wait_until(lambda: "value 1" in self.muster("logs", "job"))
+        wait_until(lambda: "value 1" in self.muster("logs", "job"))
         # A late joiner installs the submitted version of this file.
         self.write({"r.txt": "--no-index\nedited"})
         self.start_worker(2, UV_FIND_LINKS=f"{self.root}/index2")
-        self.wait_until(lambda: self.muster("logs", "job").count("value") > 1)
+        wait_until(lambda: self.muster("logs", "job").count("value") > 1)
         logs = self.muster("logs", "job")
         self.assertRegex(logs, "on w2.*its environment has tiny-2, but that of rank 0 has tiny-1")
         self.assertNotIn("value 2", logs)

@@ -1,9 +1,6 @@
 """Tests that a job starts with a secret argument, and notices a change of it, but stores it only privately."""
 
-import subprocess
-
 from everyday_case import EverydayCase
-from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 TOKEN = "--hf_token=planted-token"
@@ -35,12 +32,7 @@ class SecretArgumentTest(EverydayCase):
         self.assert_hidden(*outputs)
 
     def test_owner_forks_a_job_of_a_cluster_with_its_argument(self):
-        command = [MUSTER, "up", LONG_DETECT, "--workers=1", "--port=0", "--json"]
-        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
-        self.addCleanup(cluster.wait)
-        self.addCleanup(cluster.stdout.close)
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=1")
         outputs = [self.muster("submit", "--name=train", self.folder_option, "--", warm_python(), "train.py", TOKEN)]
         self.muster("wait", "train")
         outputs.append(self.muster("fork", "train", "child", "--step=2", "--from-start", "--same-outputs", "--json"))

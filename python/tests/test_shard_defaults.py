@@ -6,7 +6,6 @@ import subprocess
 
 import pytest
 from everyday_case import KILL_IN_STEP_3, EverydayCase
-from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 NOTE_SHARDS = 'if run.is_first and step.begins_epoch: note("shards", step.num_shards)'
@@ -74,12 +73,7 @@ class LocalRunTest(ShardsCase):
 class SubmittedJobTest(ShardsCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", LONG_DETECT, "--workers=3", "--port=0", "--json"]
-        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
-        self.addCleanup(cluster.wait)
-        self.addCleanup(cluster.stdout.close)
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=3")
 
     def submit(self, *flags):
         output = self.muster("submit", "--name=train", *flags, "--", warm_python(), "train.py")

@@ -1,12 +1,10 @@
 """Tests that a program starts once without ``--shards``, and that its training process counts, not its wrapper."""
 
 import json
-import subprocess
 import sys
 
 import pytest
 from everyday_case import KILL_IN_STEP_3, EverydayCase
-from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 
@@ -40,12 +38,7 @@ class StartTest(EverydayCase):
         self.assertEqual(len(self.take("starts")), 2)
 
     def test_submitted_command_starts_once_and_resumes_under_its_name(self):
-        command = [MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"]
-        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
-        self.addCleanup(cluster.wait)
-        self.addCleanup(cluster.stdout.close)
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=2")
         self.write(options="shards=2", setup="torch.manual_seed(3)")
         for status in ("queued", "resumed"):
             options = "--json", "--nproc=2:2", "--rerun"

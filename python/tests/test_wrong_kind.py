@@ -1,10 +1,8 @@
 """Tests that a wrong guess from a program's source code costs only a restart."""
 
 import json
-import subprocess
 
 from everyday_case import EverydayCase
-from launcher import LONG_DETECT, MUSTER
 from warm_python import warm_python
 
 # This makes a `muster.Run` program look like a torchrun script.
@@ -28,12 +26,7 @@ class LocalRunTest(EverydayCase):
 class SubmittedJobTest(EverydayCase):
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"]
-        cluster = subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE)
-        self.addCleanup(cluster.wait)
-        self.addCleanup(cluster.stdout.close)
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=2")
 
     def submit(self, *flags, code=0):
         reply = json.loads(self.muster("submit", "--json", "--nproc=2", *flags, "--", warm_python(), "train.py"))

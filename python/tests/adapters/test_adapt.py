@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
-from launcher import LONG_DETECT, MUSTER
+from launcher import MUSTER
+from local_cluster import Cluster, private_environment
 from script_runner import TIMEOUT_S
 from transformers_case import RUNNER, TransformersTest
 from warm_python import warm_python
@@ -112,17 +113,13 @@ class RanksTest(AdaptTest):
     def test_submitted_job_keeps_the_batch_of_its_first_submission(self):
         expected = self.train("--adapt", "--shards=2", lr_scheduler_type="constant")
         folder = self.folder()
-        place = {"cwd": folder, "env": os.environ | {"MUSTER_STATE": str(self.folder())}, "stdout": subprocess.PIPE}
-        cluster = self.enterContext(
-            subprocess.Popen([MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"], **place)
-        )
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        cluster = self.enterContext(Cluster([MUSTER], private_environment(self.folder()), folder, timeout_s=TIMEOUT_S))
+        cluster.up("--workers=2")
         for ranks, epochs in ((2, 1), (1, 2)):
             settings = json.dumps({"num_train_epochs": epochs, "lr_scheduler_type": "constant"})
             program = [warm_python("transformers_preload"), SCRIPT, settings]
-            for arguments in (["submit", "--adapt", f"--nproc={ranks}", "--name=job", "--", *program], ["wait", "job"]):
-                subprocess.run([MUSTER, *arguments], check=True, timeout=TIMEOUT_S, **place)
+            cluster.run("submit", "--adapt", f"--nproc={ranks}", "--name=job", "--", *program)
+            cluster.run("wait", "job")
         torch.testing.assert_close(torch.load(folder / "result"), expected, atol=0, rtol=0)
 
     @pytest.mark.full

@@ -3,11 +3,9 @@
 import json
 import os
 import shutil
-import subprocess
 
 import pytest
 from branch_case import BranchCase
-from launcher import LONG_DETECT, MUSTER
 from replay_case import TESTS, contents
 from warm_python import warm_python
 
@@ -89,10 +87,7 @@ class ClusterTest(EveryKind, BranchCase):
 
     def setUp(self):
         super().setUp()
-        command = [MUSTER, "up", LONG_DETECT, "--workers=2", "--port=0", "--json"]
-        cluster = self.enterContext(subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE))
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        self.create_cluster(self.environment).up("--workers=2")
 
     def test_export_refuses_a_checkpoint_whose_rewind_the_log_has_lost(self):
         self.start("a")

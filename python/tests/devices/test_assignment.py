@@ -7,7 +7,8 @@ import sys
 import pytest
 from device_case import lines
 from gpu_case import GpuCase, write_script
-from launcher import LONG_DETECT, MUSTER
+from launcher import MUSTER
+from local_cluster import Cluster, private_environment
 
 LOOP = """
     exec(os.environ["SELECTION"])
@@ -85,19 +86,15 @@ class NodeTest(GpuCase):
 
     def setUp(self):
         self.root = self.folder()
-        self.variables = os.environ | {"CUDA_VISIBLE_DEVICES": "5,6", "MUSTER_STATE": str(self.root / "state")}
-        command = [MUSTER, "up", "--port=0", "--json", LONG_DETECT]
-        cluster = self.enterContext(subprocess.Popen(command, env=self.variables, stdout=subprocess.PIPE))
-        self.addCleanup(cluster.terminate)
-        self.assertIn(b"coordinator", cluster.stdout.readline())
+        environment = private_environment(self.folder(), CUDA_VISIBLE_DEVICES="5,6")
+        self.cluster = self.enterContext(Cluster([MUSTER], environment, cwd=self.root))
+        self.cluster.up()
 
     def submit(self, source):
         """Return the job's log."""
         write_script(self.root, source)
-        options = {"cwd": self.root, "env": self.variables, "text": True, "capture_output": True}
-        subprocess.run([MUSTER, "submit", "--nodes=1", "--", sys.executable, "main.py"], check=True, **options)
-        log = subprocess.run([MUSTER, "logs", "main", "--until-end"], check=False, **options)
-        return log.stdout + log.stderr
+        self.cluster.run("submit", "--nodes=1", "--", sys.executable, "main.py")
+        return self.cluster.run("logs", "main", "--until-end", code=None, stderr=subprocess.STDOUT)
 
     def test_program_selects_by_number_or_by_position(self):
         source = """

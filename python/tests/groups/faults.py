@@ -7,8 +7,6 @@ import threading
 from collections import defaultdict
 from pathlib import Path
 
-from group_support import signal_worker
-
 POINTS = ["forward", "backward", "clip", "step", "updated", "evaluate"]
 KINDS = ["kill program", "kill rank", "kill worker", "freeze program", "freeze rank"]
 
@@ -47,7 +45,7 @@ class Faults:
         number = signal.SIGKILL if action == "kill" else signal.SIGSTOP
         rank = int(json.loads(os.environ["MUSTER_PROGRAM_PLAN"])["socket"].split("-")[2])
         if target == "worker":
-            signal_worker(int(Path(f"/proc/{rank}/stat").read_text().rpartition(")")[2].split()[1]), number)
+            _signal_worker(int(Path(f"/proc/{rank}/stat").read_text().rpartition(")")[2].split()[1]), number)
         else:
             os.kill(rank if target == "rank" else os.getpid(), number)
 
@@ -82,3 +80,11 @@ class Faults:
             elif point == "forward" and step <= committed:
                 repeated.add(step)
         return repeated
+
+
+def _signal_worker(pid, number):
+    """Send a signal to a daemon and its children, which are a worker's ranks."""
+    files = Path(f"/proc/{pid}/task").glob("*/children")
+    children = [int(child) for file in files for child in file.read_text().split()]
+    for target in [pid, *children]:
+        os.kill(target, number)

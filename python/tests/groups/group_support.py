@@ -1,13 +1,10 @@
 """Runs programs in replica groups, under ``muster run`` or on a cluster of local workers."""
 
 import json
-import os
-import signal
-import subprocess
-import time
 from pathlib import Path
 
-from launcher import LONG_DETECT, MUSTER, TIMEOUT_S, LauncherTest
+from launcher import MUSTER, TIMEOUT_S, LauncherTest
+from local_cluster import Cluster, private_environment, wait_until
 from warm_python import warm_python
 
 HERE = Path(__file__).resolve().parent
@@ -41,37 +38,18 @@ class GroupTest(LauncherTest):
         return launcher.read()
 
 
-class Cluster:
+class JobCluster(Cluster):
     """A coordinator with one job. ``prefix`` is a command that runs another one, such as in a namespace."""
 
-    def __init__(self, test, folder, listen="127.0.0.1:0", prefix=(), detect=LONG_DETECT):
-        self._test = test
+    def __init__(self, test, folder, listen="127.0.0.1:0", prefix=(), timeout_s=5 * TIMEOUT_S, **options):
+        environment = private_environment(folder / "disk", XDG_CONFIG_HOME=f"{folder}/config", **VARIABLES)
+        super().__init__([*prefix, MUSTER], environment, timeout_s=timeout_s, **options)
+        test.addCleanup(self.close)
         self.folder = folder
-        self._prefix = prefix
-        self.workers = {}
-        self._variables = os.environ | VARIABLES | {"XDG_CONFIG_HOME": f"{folder}/config"}
-        self._variables |= {"MUSTER_STATE": f"{folder}/disk/state", "MUSTER_CACHE": f"{folder}/disk/cache"}
-        options = ["--ready-json", f"--listen={listen}", f"--data={folder}/disk/data", detect]
-        coordinator = self._start([*prefix, MUSTER, "coordinator", *options], subprocess.PIPE)
-        self._variables["MUSTER_COORDINATOR"] = json.loads(coordinator.stdout.readline())["addr"]
-        test.addCleanup(coordinator.stdout.close)
+        self.start_coordinator(folder / "disk/data", listen=listen)
 
-    def _start(self, command, stdout=subprocess.DEVNULL):
-        with open(self.folder / "daemons", "a") as log:
-            process = subprocess.Popen(command, env=self._variables, stdout=stdout, stderr=log)
-        self._test.addCleanup(process.wait)
-        self._test.addCleanup(lambda: process.poll() is None and signal_worker(process.pid, signal.SIGKILL))
-        return process
-
-    def start_worker(self, name, devices=1, prefix=()):
-        options = ["--join", self._variables["MUSTER_COORDINATOR"], f"--name={name}", f"--devices={devices}"]
-        self.workers[name] = self._start([*prefix, MUSTER, "worker", *options])
-
-    def muster(self, *arguments, code=0, timeout_s=5 * TIMEOUT_S):
-        command = [*self._prefix, MUSTER, *arguments]
-        result = subprocess.run(command, env=self._variables, capture_output=True, text=True, timeout=timeout_s)
-        self._test.assertEqual(result.returncode, code, result.stdout + result.stderr)
-        return result.stdout + result.stderr
+    def add_worker(self, name, devices=1, prefix=()):
+        self.start_worker(name, f"--devices={devices}", muster=[*prefix, MUSTER])
 
     def submit(self, command, groups, size, shards=2, **other_settings):
         (project := self.folder / "project").mkdir()
@@ -85,19 +63,7 @@ class Cluster:
             **other_settings,
         }
         (project / "job.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
-        self.muster("submit", str(project / "job.toml"))
+        self.run("submit", project / "job.toml")
 
     def wait_until(self, condition, timeout_s=TIMEOUT_S):
-        deadline = time.monotonic() + timeout_s
-        while not condition():
-            if time.monotonic() > deadline:
-                self._test.fail(self.muster("logs", "job")[-4000:] + self.muster("show", "job"))
-            time.sleep(0.05)
-
-
-def signal_worker(pid, number):
-    """Send a signal to a daemon and its children, which are a worker's ranks."""
-    files = Path(f"/proc/{pid}/task").glob("*/children")
-    children = [int(child) for file in files for child in file.read_text().split()]
-    for target in [pid, *children]:
-        os.kill(target, number)
+        wait_until(condition, lambda: self.run("logs", "job")[-4000:] + self.run("show", "job"), timeout_s)

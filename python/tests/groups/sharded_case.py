@@ -1,6 +1,7 @@
 """Runs ``sharded_loop.py``, and compares a disturbed run with an undisturbed one."""
 
 import hashlib
+import subprocess
 
 from faults import Faults
 from group_support import HERE, GroupTest
@@ -30,5 +31,5 @@ class ShardedCase(GroupTest):
 
     def finish(self, cluster):
         (cluster.folder / "stop").touch()
-        cluster.muster("wait", "job")
-        self.assertNotIn("falling back", cluster.muster("logs", "job"))
+        cluster.run("wait", "job")
+        self.assertNotIn("falling back", cluster.run("logs", "job", stderr=subprocess.STDOUT))

@@ -5,7 +5,7 @@ import unittest
 import pytest
 import torch
 from faults import Faults
-from group_support import HERE, VARIABLES, Cluster, group_python
+from group_support import HERE, VARIABLES, JobCluster, group_python
 from muster._groups.elastic_support import optimizer_problems, rounds_by_position
 from muster._state.optimizer_slots import ELEMENTWISE
 from safetensors.torch import load_file
@@ -95,10 +95,10 @@ class ElasticTest(ShardedCase):
     @pytest.mark.full
     def test_lone_group_shrinks_and_grows_back(self):
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder)
+        cluster = JobCluster(self, folder)
         (folder / "slow").touch()
         for name in "abcd":
-            cluster.start_worker(name)
+            cluster.add_worker(name)
         settings = {"program.elastic_group": True, "workers.min": 2}
         cluster.submit([group_python(), *script(folder, ENDLESS)], groups=1, size=4, shards=NUM_SHARDS, **settings)
         # Before the commit, the smaller group computes the step. After it, that group needs the mean gradient.
@@ -108,7 +108,7 @@ class ElasticTest(ShardedCase):
             cluster.wait_until(lambda number=number: len(faults.victims()) > number)
             _, failed_step, _ = faults.trace()[-1]
             cluster.wait_until(lambda step=failed_step: faults.trace()[-1][1] > step + 2 and faults.has_recovered(3))
-            cluster.start_worker(f"new{number}")
+            cluster.add_worker(f"new{number}")
         cluster.wait_until(lambda: faults.has_recovered(4))
         self.finish(cluster)
         self.assertEqual(faults.recomputed_steps(), set())

@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 from faults import KINDS, POINTS, Faults
-from group_support import ROOT, Cluster, group_python
-from launcher import SHORT_DETECT
+from group_support import ROOT, JobCluster, group_python
+from local_cluster import SHORT_DETECT_MS
 from sharded_case import ShardedCase, result, script
 
 NUM_SEEDS = int(os.environ.get("GROUP_SEEDS", 5))
@@ -70,17 +70,17 @@ class FailureTest(ShardedCase):
     @pytest.mark.full
     def test_drain_drops_a_whole_group_and_moves_the_last_one(self):
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder)
+        cluster = JobCluster(self, folder)
         (folder / "slow").touch()
         for name in ("a", "b"):
-            cluster.start_worker(name, devices=2)
+            cluster.add_worker(name, devices=2)
         cluster.submit([group_python(), *script(folder)], groups=2, size=2)
         cluster.wait_until(lambda: faults.has_recovered(4))
-        cluster.muster("drain", "a")
+        cluster.run("drain", "a")
         cluster.wait_until(lambda: faults.has_recovered(2))
         _, _, member = faults.trace()[-1]
-        cluster.start_worker("c", devices=2)
-        cluster.muster("drain", "b")
+        cluster.add_worker("c", devices=2)
+        cluster.run("drain", "b")
         cluster.wait_until(lambda: faults.has_recovered(2, victim=member))
         self.finish(cluster)
         self.assert_undisturbed_result(folder)
@@ -97,9 +97,9 @@ class RandomFailureTest(ShardedCase):
 
     def check(self, layout, groups, size, num_seeds):
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder, detect=SHORT_DETECT)
+        cluster = JobCluster(self, folder, detect_ms=SHORT_DETECT_MS)
         for number in range(2 * groups):
-            cluster.start_worker(f"w{number}", devices=size // 2)
+            cluster.add_worker(f"w{number}", devices=size // 2)
         cluster.submit([group_python(), *script(folder, layout)], groups, size)
         cluster.wait_until(lambda: faults.has_recovered(groups * size))
         points = POINTS[:-1] if layout == "pipeline" else POINTS
@@ -124,7 +124,7 @@ class RandomFailureTest(ShardedCase):
         def has_recovered():
             for name, worker in cluster.workers.items():
                 if worker.poll() is not None:
-                    cluster.start_worker(name, devices=size // 2)
+                    cluster.add_worker(name, devices=size // 2)
             return faults.has_recovered(groups * size, victim)
 
         if groups > 1:

@@ -5,14 +5,14 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from faults import Faults
-from group_support import VARIABLES, Cluster, group_python
+from group_support import VARIABLES, JobCluster, group_python
 from launcher import TIMEOUT_S
+from local_cluster import wait_until
 from sharded_case import ShardedCase, script
 
 # 137 million parameters, whose values, gradients and AdamW state take 2,080 MiB, besides PyTorch's own memory. On CPUs,
@@ -45,7 +45,7 @@ class MachineTest(ShardedCase):
         ip(f"-n {name} address add 10.9.0.{number}/24 dev eth0")
         ip(f"-n {name} link set eth0 up")
         mount = f'mount -t tmpfs none {cluster.folder}/disk && GLOO_SOCKET_IFNAME=eth0 exec "$@"'
-        cluster.start_worker(f"m{number}", devices=2, prefix=["ip", "netns", "exec", name, "sh", "-c", mount, "sh"])
+        cluster.add_worker(f"m{number}", devices=2, prefix=["ip", "netns", "exec", name, "sh", "-c", mount, "sh"])
         return name
 
     def test_group_loses_a_machine_and_no_step(self):
@@ -53,7 +53,7 @@ class MachineTest(ShardedCase):
         hub = self.namespace("hub")
         ip(f"-n {hub} link add switch up type bridge")
         ip(f"-n {hub} address add 10.9.0.100/24 dev switch")
-        cluster = Cluster(self, folder, "10.9.0.100:4600", ["ip", "netns", "exec", hub], detect="--detect-ms=3000")
+        cluster = JobCluster(self, folder, "10.9.0.100:4600", ["ip", "netns", "exec", hub], detect_ms=3000)
         first = self.start_machine(cluster, hub, 1)
         self.start_machine(cluster, hub, 2)
         cluster.submit([sys.executable, *script(folder)], groups=1, size=4)
@@ -88,12 +88,12 @@ class MemoryTest(ShardedCase):
         return ["sh", "-c", f'echo $$ >{limit.parent}/cgroup.procs && exec "$@"', "sh"]
 
     def remove(self, group):
-        deadline = time.monotonic() + TIMEOUT_S
-        while group.exists():
-            self.assertLess(time.monotonic(), deadline)
+        def is_removed():
             with suppress(OSError):
                 group.rmdir()
-            time.sleep(0.05)
+            return not group.exists()
+
+        wait_until(is_removed)
 
     def test_model_larger_than_one_rank_trains_and_survives_a_kill(self):
         code = f"import llama, torch; model = llama.Llama{LARGE_MODEL}; "
@@ -104,13 +104,13 @@ class MemoryTest(ShardedCase):
 
         prefixes = [self.limited(number, LIMIT_BYTES) for number in range(8)]
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder)
+        # Eight large ranks may share one core while another test uses the other.
+        cluster = JobCluster(self, folder, timeout_s=20 * TIMEOUT_S)
         faults.arm("kill rank", "step", position=5, step=2)
         for number, prefix in enumerate(prefixes):
-            cluster.start_worker(f"w{number}", prefix=prefix)
+            cluster.add_worker(f"w{number}", prefix=prefix)
         cluster.submit([sys.executable, *script(folder, "meta", 4, *LARGE_MODEL)], groups=1, size=8, shards=1)
-        # Eight large ranks may share one core while another test uses the other.
-        cluster.muster("wait", "job", timeout_s=20 * TIMEOUT_S)
+        cluster.run("wait", "job")
         self.assertEqual((len(faults.victims()), faults.recomputed_steps()), (1, set()))
         # The group has started twice, so the limit has killed nothing.
         self.assertEqual(len({pid for _, _, pid in faults.trace()}), 16)
@@ -120,8 +120,9 @@ class MemoryTest(ShardedCase):
         # These programs are forked outside of the control group, so only the ranks count against it.
         prefix = self.limited("small", 200 << 20)
         faults = Faults(folder := self.folder())
-        cluster = Cluster(self, folder)
-        cluster.start_worker("w", devices=2, prefix=prefix)
+        cluster = JobCluster(self, folder)
+        cluster.add_worker("w", devices=2, prefix=prefix)
         cluster.submit([group_python(), *script(folder, "fsdp", 1, 512, 4)], groups=1, size=2)
-        self.assertRegex(cluster.muster("wait", "job", code=1), r"copies of the state need \d+ MiB.*--no-shadows")
+        output = cluster.run("wait", "job", code=1, stderr=subprocess.STDOUT)
+        self.assertRegex(output, r"copies of the state need \d+ MiB.*--no-shadows")
         self.assertEqual(faults.trace(), [])

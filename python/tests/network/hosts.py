@@ -10,11 +10,11 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
 from launcher import MUSTER, LauncherTest, with_default_detect
+from local_cluster import wait_until
 
 MANAGEMENT = 0
 DATA = 1
@@ -163,10 +163,7 @@ class Site:
         return "".join(f"--- {host.name}\n{host.log()}" for host in self.hosts)
 
     def wait_until(self, condition, timeout_s=TIMEOUT_S):
-        deadline = time.monotonic() + timeout_s
-        while not condition():
-            assert time.monotonic() < deadline, self.logs()
-            time.sleep(0.05)
+        wait_until(condition, self.logs, timeout_s)
 
 
 class SiteTest(LauncherTest):
