@@ -1,12 +1,11 @@
 """A machine with two registries and a secure cluster, whose jobs run under an unprivileged account."""
 
-import json
 import os
 import shutil
 import subprocess
-import time
 from pathlib import Path
 
+import local_cluster
 from registry import start_registry
 
 UID = 54321
@@ -16,16 +15,13 @@ AS_USER = ["setpriv", f"--reuid={UID}", f"--regid={UID}", "--clear-groups", "--n
 
 
 def wait_until(condition):
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
+    local_cluster.wait_until(condition, timeout_s=WAIT_TIMEOUT_S)
 
 
 class Machine:
     def __init__(self, root):
         self.root = root
-        self.processes = []
+        self.registries = []
         root.chmod(0o755)
         self.binary = shutil.copy(os.environ["MUSTER"], root / "muster")
         self.home = self.create_folder("home")
@@ -33,6 +29,7 @@ class Machine:
         # The images must get the muster package from the binary.
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(self.home), "HF_HUB_OFFLINE": "1"}
         self.admin = {"HOME": str(root / "admin")}
+        self.cluster = local_cluster.Cluster([self.binary], self.environment | self.admin, detect_ms=20_000)
 
     def start(self):
         # The suite has a mount namespace of its own.
@@ -45,13 +42,13 @@ class Machine:
         self.registry = self._start_registry(is_private=False)
         self.private_registry = self._start_registry(is_private=True)
 
-        options = ["--secure", "--ready-json", "--listen=127.0.0.1:0", "--detect-ms=20000", f"--data={self.root}/data"]
-        self.address = json.loads(self._start_daemon("coordinator", *options).stdout.readline())["addr"]
-        self.muster("login", self.address, "--token", self._create_token("submitter", "--user=job"))
+        coordinator = self.cluster.start_coordinator(self.root / "data", "--secure")
+        self.muster("login", coordinator.address, "--token", self._create_token("submitter", "--user=job"))
         self.start_worker("with-runtime", "--devices=4")
 
     def stop(self):
-        for process in reversed(self.processes):
+        self.cluster.close()
+        for process in self.registries:
             process.terminate()
             process.communicate()
 
@@ -62,11 +59,8 @@ class Machine:
         return folder
 
     def start_worker(self, name, *options, **variables):
-        options += ("--join", self.address, "--token", self._create_token("worker"), f"--state={self.root}/{name}")
-        variables["MUSTER_WORK"] = str(self.root / "work")
-        process = self._start_daemon("worker", f"--name={name}", "--host=127.0.0.1", *options, **variables)
-        wait_until(lambda: name in self.muster("nodes"))
-        return process
+        options += ("--host=127.0.0.1", "--token", self._create_token("worker"), f"--state={self.root}/{name}")
+        return self.cluster.start_worker(name, *options, MUSTER_WORK=str(self.root / "work"), **variables)
 
     def muster(self, *arguments, code=0, stdin="", prefix=AS_USER, **variables):
         """Run a command as the user, and return its output."""
@@ -102,16 +96,9 @@ class Machine:
 
     def _start_registry(self, is_private):
         process, address = start_registry(self.root / "registry", is_private)
-        self.processes.append(process)
+        self.registries.append(process)
         wait_until(lambda: "listening on" in (self.root / f"registry/{address}.log").read_text())
         return address
 
-    def _start_daemon(self, *arguments, **variables):
-        environment = self.environment | self.admin | variables
-        self.processes.append(subprocess.Popen([self.binary, *arguments], env=environment, stdout=subprocess.PIPE))
-        return self.processes[-1]
-
     def _create_token(self, role, *options):
-        command = [self.binary, "token", "create", f"--role={role}", *options]
-        environment = self.environment | self.admin | {"MUSTER_COORDINATOR": self.address}
-        return subprocess.check_output(command, env=environment, text=True).strip()
+        return self.cluster.run("token", "create", f"--role={role}", *options).strip()

@@ -34,7 +34,8 @@ class CudaSuite(PythonSuite):
         for name in ("kernels", "ptx"):
             _clear(FOLDER / name)
         super().run(options)
-        run(sys.executable, "tests/gpu/jobs/assemble.py", "mlp", variables=self.prepare())
+        variables = self._variables(Path(sys.executable)) | self.prepare()
+        run(sys.executable, "tests/gpu/jobs/assemble.py", "mlp", variables=variables)
 
     def prepare(self) -> dict[str, str]:
         nvidia = tools.pypi_packages("nvidia", "nvidia-cuda-nvcc==13.5.37", "nvidia-nvvm==13.5.79")

@@ -6,6 +6,7 @@ The full disk is a tmpfs, so the runner starts this suite in a private mount nam
 
 import contextlib
 import filecmp
+import functools
 import json
 import os
 import socket
@@ -18,6 +19,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+from local_cluster import Cluster, ClusterError, private_environment, wait_until
+
 MUSTER = os.environ.get("MUSTER")
 COORDINATOR, WORKER, CLIENT = (os.environ.get(role, MUSTER) for role in ("COORDINATOR", "WORKER", "CLIENT"))
 JOB = """
@@ -28,12 +31,7 @@ schedule.kind = "cosine"
 workers = { max = 1, device = "cpu" }
 """
 
-
-def wait_for(condition, timeout_s=300):
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
+wait_for = functools.partial(wait_until, timeout_s=300)
 
 
 def allocated_bytes(folder):
@@ -53,7 +51,6 @@ class DiskTest(unittest.TestCase):
         self.addCleanup(folder.cleanup)
         self.folder = Path(folder.name)
         self.members = {}
-        self.dashboards = {}
         rows = [f"{index % 7},{index % 11},{index % 3}\n" for index in range(500)]
         (self.folder / "data.csv").write_text("".join(rows))
         (self.folder / "job.toml").write_text(JOB)
@@ -61,53 +58,39 @@ class DiskTest(unittest.TestCase):
     def start_cluster(self, size, flags=("--compress-from-mib=1", "--gather-ms=0")):
         self.flags = flags
         self.addresses = {member: free_address() for member in range(1, size + 1)}
-        addresses = ",".join(self.addresses.values())
-        own = {"MUSTER_COORDINATOR": addresses, "MUSTER_STATE": self.folder / "state", "XDG_CONFIG_HOME": self.folder}
-        self.options = {"cwd": self.folder, "env": {**os.environ, **own}}
+        self.cluster = Cluster([CLIENT], private_environment(self.folder), cwd=self.folder, timeout_s=None)
+        self.addCleanup(self.cluster.close)
         for member in self.addresses:
             self.start_member(member)
-        self.spawn("worker", WORKER, "worker", "--join", addresses, "--devices=1")
+        self.cluster.start_worker("worker", "--devices=1", muster=[WORKER])
 
     def start_member(self, member):
-        peers = ",".join(f"{number}={address}" for number, address in self.addresses.items())
-        arguments = [f"--id={member}", f"--data={member}", f"--peers={peers}", "--checkpoints=checkpoints"]
-        arguments += ["--ready-json", "--detect-ms=10000", *self.flags]
-        self.members[member] = self.spawn(member, COORDINATOR, "coordinator", *arguments)
-        self.dashboards[member] = json.loads(self.members[member].stdout.readline())["dashboard"]
-
-    def spawn(self, name, *command):
-        with open(self.folder / f"{name}.log", "a") as log:
-            process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, **self.options)
-        self.addCleanup(process.communicate)
-        self.addCleanup(process.terminate)
-        return process
+        arguments = [self.folder / str(member), "--checkpoints=checkpoints", *self.flags]
+        self.members[member] = self.cluster.start_member(member, self.addresses, *arguments, muster=[COORDINATOR])
 
     def kill(self, member):
-        self.members[member].kill()
-        self.members[member].wait()
-
-    def muster(self, *arguments):
-        return subprocess.check_output([CLIENT, *arguments], **self.options)
+        self.members[member].process.kill()
+        self.members[member].process.wait()
 
     def submit(self, name, steps):
-        self.muster("submit", "job.toml", f"--set=name={name}", f"--set=train.steps={steps}")
+        self.cluster.run("submit", "job.toml", f"--set=name={name}", f"--set=train.steps={steps}")
 
     def show(self, name):
-        return json.loads(self.muster("show", name, "--json"))
+        return json.loads(self.cluster.run("show", name, "--json"))
 
     def has_logged(self, member, text):
-        return text in (self.folder / f"{member}.log").read_text()
+        return text in self.cluster.log(f"coordinator-{member}")
 
     def has_curves(self, name):
         try:
-            with urllib.request.urlopen(f"{self.dashboards[1].rstrip('/')}/api/jobs/{name}/curves") as reply:
+            with urllib.request.urlopen(f"{self.members[1].dashboard.rstrip('/')}/api/jobs/{name}/curves") as reply:
                 return b"loss" in reply.read()
         except urllib.error.HTTPError:
             return False
 
     def assert_every_step(self, name, steps):
         count = 0
-        for line in self.spawn("logs", CLIENT, "logs", name, "--events").stdout:
+        for line in self.cluster.spawn("logs", name, "--events").stdout:
             event = json.loads(line)
             if event["event"] == "step":
                 count += 1
@@ -118,7 +101,7 @@ class DiskTest(unittest.TestCase):
         disk = self.folder / str(name)
         disk.mkdir(exist_ok=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "disk", disk], check=True)
-        self.addCleanup(subprocess.run, ["umount", disk])
+        self.addCleanup(subprocess.run, ["umount", "--lazy", disk])
 
     @contextlib.contextmanager
     def full_disk(self, member):
@@ -146,7 +129,7 @@ class DiskTest(unittest.TestCase):
         steps = int(os.environ.get("STEPS", "1000000"))
         self.start_cluster(size=int(os.environ.get("MEMBERS", "3")), flags=())
         self.submit("long", steps)
-        waiter = self.spawn("wait", CLIENT, "wait", "long", "--timeout=300")
+        waiter = self.cluster.spawn("wait", "long", "--timeout=300")
         peaks = {self.folder / str(member): 0 for member in self.members}
         while waiter.poll() is None:
             time.sleep(1)
@@ -158,14 +141,14 @@ class DiskTest(unittest.TestCase):
         for data, peak in peaks.items():
             sizes = {part.name: allocated_bytes(part) for part in data.iterdir()}
             print(f"{steps} steps: peak {peak} bytes, finally {sum(sizes.values())}: {sizes}", flush=True)
-        self.assertIn(f"verified up to step {steps}:", self.muster("ledger", "long", "--verify").decode())
+        self.assertIn(f"verified up to step {steps}:", self.cluster.run("ledger", "long", "--verify"))
         self.assert_every_step("long", steps)
-        self.assertEqual(self.muster("metrics", "long").count(b"\n"), steps + 1)
-        print(self.muster("replay", "long", "--step=100", "--from-start").decode())
-        print(self.muster("diff", "long", "long", "--no-replay").decode())
-        self.muster("coordinator", "backup", "backup")
+        self.assertEqual(self.cluster.run("metrics", "long").count("\n"), steps + 1)
+        print(self.cluster.run("replay", "long", "--step=100", "--from-start"))
+        print(self.cluster.run("diff", "long", "long", "--no-replay"))
+        self.cluster.run("coordinator", "backup", "backup")
         with open(self.folder / "long.jsonl", "wb") as events:
-            subprocess.run([CLIENT, "logs", "long", "--events"], stdout=events, check=True, **self.options)
+            self.cluster.run("logs", "long", "--events", stdout=events.fileno())
         self.assertTrue(filecmp.cmp(events.name, self.folder / "backup/events/long.jsonl", shallow=False))
         self.assertLess(max(peaks.values()), 100e6)
 
@@ -177,7 +160,7 @@ class DiskTest(unittest.TestCase):
             wait_for((self.folder / f"{member}/events/long.compressed/{block:08}").exists)
             self.kill(member)
             self.start_member(member)
-        self.muster("wait", "long")
+        self.cluster.run("wait", "long")
         self.assert_every_step("long", 40_000)
         self.start_member(3)
         wait_for((self.folder / "3/events/long.compressed/tail").exists)
@@ -185,10 +168,10 @@ class DiskTest(unittest.TestCase):
         wait_for((self.folder / "3/events/long.compressed/00000000").exists)
         for block in (self.folder / "3/events/long.compressed").glob("0000000?"):
             self.assertTrue(filecmp.cmp(block, self.folder / "1/events/long.compressed" / block.name, shallow=False))
-        expected = self.muster("metrics", "long")
+        expected = self.cluster.run("metrics", "long")
         for address in self.addresses.values():
             command = ["metrics", "long", "--stale", "--coordinator", address]
-            wait_for(lambda command=command: self.muster(*command) == expected)
+            wait_for(lambda command=command: self.cluster.run(*command) == expected)
 
     def test_disk_that_stays_full_loses_no_step(self):
         self.mount_small_disk(1)
@@ -197,14 +180,14 @@ class DiskTest(unittest.TestCase):
         wait_for(lambda: self.show("long")["step"] > 0)
         wait_for(lambda: self.has_curves("long"))
         with self.full_disk(1):
-            self.assertRaises(subprocess.CalledProcessError, self.submit, "new", 1)
-            self.muster("cancel", "long")
+            self.assertRaises(ClusterError, self.submit, "new", 1)
+            self.cluster.run("cancel", "long")
             wait_for(lambda: self.show("long")["state"] == "cancelled")
             self.assert_every_step("long", self.show("long")["step"])
-            self.muster("rm", "long", "--yes")
+            self.cluster.run("rm", "long", "--yes")
             wait_for(lambda: not os.listdir(self.folder / "1/events"))
         self.submit("new", 10)
-        self.muster("wait", "new")
+        self.cluster.run("wait", "new")
         wait_for(lambda: self.has_curves("new"))
 
     def test_curves_return_after_a_failed_write(self):
@@ -215,7 +198,7 @@ class DiskTest(unittest.TestCase):
         self.submit("first", 10)
         wait_for(lambda: self.has_curves("first"))
         self.submit("long", 3000)
-        self.muster("wait", "long")
+        self.cluster.run("wait", "long")
         with tempfile.TemporaryFile(dir=self.folder / "1/history", buffering=0) as filler:
             filler.write(bytes(16 << 20))
             self.has_curves("long")
@@ -225,14 +208,14 @@ class DiskTest(unittest.TestCase):
 
     def test_leader_with_a_full_disk_hands_over(self):
         def leader():
-            return json.loads(self.muster("coordinator", "status", "--json"))["leader"]
+            return json.loads(self.cluster.run("coordinator", "status", "--json"))["leader"]
 
         for member in (1, 2, 3):
             self.mount_small_disk(member)
         self.start_cluster(size=3)
         self.submit("first", 10)
-        self.muster("wait", "first")
+        self.cluster.run("wait", "first")
         with self.full_disk(first := leader()):
             wait_for(lambda: self.has_logged(first, "no longer the leader"))
             self.submit("second", 100)
-            self.muster("wait", "second")
+            self.cluster.run("wait", "second")

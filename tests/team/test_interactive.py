@@ -14,6 +14,7 @@ import uuid
 from pathlib import Path
 
 import websocket
+from local_cluster import Cluster
 
 TIMEOUT_S = 90
 
@@ -39,14 +40,13 @@ class Interactive(unittest.TestCase):
         self.project.mkdir()
         (self.root / "muster").symlink_to(os.environ["MUSTER"])
         self.environment = {"PATH": f"{self.root}:{os.environ['PATH']}", "SHELL": "/bin/sh", "LANG": "C.UTF-8"}
-        self.coordinator = self.start(
-            "coordinator --secure --data ../data --listen 127.0.0.1:0 --gather-ms 0 --detect-ms 10000 --ready-json",
-            user="admin",
-        )
-        address = re.search(r"127\.0\.0\.1:\d+", self.coordinator.stdout.readline())[0]
+        self.cluster = Cluster(["muster"], self.options("admin")["env"], cwd=self.project)
+        self.addCleanup(self.cluster.close)
+        self.coordinator = self.cluster.start_coordinator(self.root / "data", "--secure", "--gather-ms=0")
+        address = self.coordinator.address
         self.environment["MUSTER_COORDINATOR"] = address
         token = self.muster("token create --role worker", user="admin")
-        self.start(f"worker --join {address} --name a --devices 1 --run-as worker --token {token}", user="worker")
+        self.cluster.start_worker("a", "--devices=1", "--run-as=worker", f"--token={token}", HOME=self.home("worker"))
         token = self.muster("token create --role submitter --user alice", user="admin")
         self.muster(f"login {address} --token {token}")
         # Unlike bash, sh does not repair the terminal after a command.
@@ -56,17 +56,15 @@ class Interactive(unittest.TestCase):
         self.tty = self.tmux("display-message", "-p", "#{pane_tty}")
         self.initial_modes = self.modes()
 
-    def options(self, user="alice"):
-        home = self.root / user
-        home.mkdir(exist_ok=True)
-        return {"cwd": self.project, "env": {**self.environment, "HOME": str(home)}, "text": True}
+    def home(self, user):
+        (self.root / user).mkdir(exist_ok=True)
+        return str(self.root / user)
 
-    def start(self, line, user="alice"):
-        command = ["muster", *line.split()]
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, **self.options(user))
-        self.addCleanup(process.communicate, timeout=TIMEOUT_S)
-        self.addCleanup(process.terminate)
-        return process
+    def options(self, user="alice"):
+        return {"cwd": self.project, "env": {**self.environment, "HOME": self.home(user)}, "text": True}
+
+    def start(self, line):
+        return self.cluster.spawn(*line.split(), HOME=self.home("alice"))
 
     def muster(self, line, user="alice"):
         return subprocess.check_output(["muster", *line.split()], **self.options(user)).strip()
@@ -179,7 +177,7 @@ class Interactive(unittest.TestCase):
 
     def test_lost_coordinator_is_reported(self):
         job = self.open_shell("--timeout 3")
-        self.coordinator.kill()
+        self.coordinator.process.kill()
         self.expect_exit(255)
         self.expect("lost the connection")
         self.expect(f"muster cancel {job}")

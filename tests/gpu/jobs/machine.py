@@ -1,16 +1,15 @@
 """Runs the `cuda` build of Muster on a machine with stand-in GPUs. tests/runner/gpu.py sets the variables used here."""
 
-import contextlib
 import functools
 import json
 import os
 import random
 import signal
-import subprocess
 import tempfile
 import threading
-import time
 from pathlib import Path
+
+from local_cluster import Cluster, wait_until
 
 MUSTER = os.environ.get("MUSTER_CUDA", "")
 # Holds the libraries, the kernel cache that all tests share, and the PTX of every kernel that they load.
@@ -21,23 +20,13 @@ JOBS = Path(__file__).resolve().parent
 TIMEOUT_S = 3600
 
 
-def eventually(condition, timeout_s=TIMEOUT_S):
-    """Returns the first true result of `condition`."""
-    deadline = time.monotonic() + timeout_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)
-    return result
-
-
-class Machine(contextlib.AbstractContextManager):
+class Machine(Cluster):
     """A temporary directory and its processes. Leaving the context fails if the stand-in logged a violation."""
 
     def __init__(self, num_gpus, **variables):
         self.directory = tempfile.TemporaryDirectory(prefix="muster-gpu-")
         self.path = Path(self.directory.name)
-        self.processes = []
-        self.environment = {
+        environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith(("MUSTER_", "CUDA_VISIBLE"))},
             "LD_LIBRARY_PATH": str(WORK / "lib"),
             "MUSTER_STATE": str(self.path / "state"),
@@ -53,51 +42,25 @@ class Machine(contextlib.AbstractContextManager):
             "CUBECL_AUTOTUNE_LEVEL": "full",
             **variables,
         }
+        super().__init__([MUSTER], environment, cwd=self.path, detect_ms=5000, timeout_s=TIMEOUT_S)
 
     def __exit__(self, error_type, error, traceback):
-        for process in self.processes:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            process.stdout.close()
+        self.kill()
+        self.close(print_logs=error is not None)
         violations = self.path / "violations"
         violations = violations.read_text() if violations.exists() else ""
-        if error:
-            for log in sorted(self.path.rglob("*.log")):
-                print(f"--- {log}", *(line[:300] for line in log.read_text().splitlines()[-20:]), sep="\n")
         self.directory.cleanup()
         assert not violations, violations
 
-    def start(self, *arguments):
-        with open(self.path / f"{arguments[0]}.log", "a") as log:
-            process = subprocess.Popen(
-                [MUSTER, *map(str, arguments)],
-                cwd=self.path,
-                env=self.environment,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                start_new_session=True,
-            )
-        self.processes.append(process)
-        return process
-
-    def run(self, *arguments):
-        """Runs a command that must succeed, and returns its output."""
-        process = self.start(*arguments)
-        output, _ = process.communicate(timeout=TIMEOUT_S)
-        assert process.returncode == 0, output
-        return output
-
     def train(self, job, num_ranks, *settings, detect_ms=5000):
         options = [f"--nproc={num_ranks}", f"--detect-ms={detect_ms}", *(f"--set={s}" for s in settings)]
-        return Run(self.start("train", JOBS / f"{job}.toml", "--json", *options))
+        return Run(self.spawn("train", JOBS / f"{job}.toml", "--json", *options))
 
     def inject(self, gpu, fault):
         (self.path / f"{gpu}.{fault}").touch()
 
     def logs(self):
-        return "".join(log.read_text() for log in self.path.rglob("*.log"))
+        return super().logs() + "".join(log.read_text() for log in self.path.rglob("*.log"))
 
 
 class Run:
@@ -119,7 +82,7 @@ class Run:
         return [event for event in self.events if event["event"] == kind]
 
     def wait_for_step(self, step):
-        eventually(lambda: len(self.of_kind("step")) >= step or not self.reader.is_alive())
+        wait_until(lambda: len(self.of_kind("step")) >= step or not self.reader.is_alive(), timeout_s=TIMEOUT_S)
         assert self.reader.is_alive(), self.events[-3:]
 
     def kill_rank(self, rank):

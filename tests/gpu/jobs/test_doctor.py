@@ -15,6 +15,6 @@ class DoctorTest(unittest.TestCase):
 
     def test_nccl_reduces_and_survives_a_killed_rank(self):
         with Machine(2) as machine:
-            output = machine.run("doctor", "--nccl", 2)
+            output = machine.run("doctor", "--nccl", "2")
         print(output)
         self.assertIn("NCCL 22805", output)

@@ -1,9 +1,9 @@
 """Built-in jobs on GPUs that fail while the job runs."""
 
-import json
 import unittest
 
-from machine import JOBS, Machine, Run, eventually, undisturbed
+from local_cluster import wait_until
+from machine import JOBS, Machine, Run, undisturbed
 
 
 class FaultTest(unittest.TestCase):
@@ -12,20 +12,17 @@ class FaultTest(unittest.TestCase):
         # NVML reports the first kind. Only the rank's CUDA calls report the second.
         for fault in ("ecc", "unreported-ecc"):
             with self.subTest(fault), Machine(3) as machine:
-                options = "--data=data", "--listen=127.0.0.1:0", "--checkpoints=checkpoints", "--detect-ms=5000"
-                coordinator = machine.start("coordinator", *options, "--ready-json")
-                address = json.loads(coordinator.stdout.readline())["addr"]
-                cluster = f"--coordinator={address}"
-                machine.start("worker", f"--join={address}", "--name=w", "--host=127.0.0.1", "--state=worker")
-                machine.run("submit", JOBS / "mlp.toml", cluster)
-                run = Run(machine.start("logs", "mlp", "--events", "--follow", cluster))
+                machine.start_coordinator(machine.path / "data", "--checkpoints=checkpoints")
+                machine.start_worker("w", "--host=127.0.0.1", "--state=worker")
+                machine.run("submit", JOBS / "mlp.toml")
+                run = Run(machine.spawn("logs", "mlp", "--events", "--follow"))
                 run.wait_for_step(3)
                 self.assertEqual(run.of_kind("generation")[-1]["world_size"], 3)
                 machine.inject(1, fault)
 
                 self.assertEqual(run.finish().hashes(), reference.hashes())
                 self.assertEqual(run.losses(), reference.losses())
-                nodes = machine.run("nodes", cluster)
+                nodes = machine.run("nodes")
                 print(nodes)
                 self.assertRegex(nodes, r"w/cuda:1 \(GPU-\S*002\) is faulty: .*uncorrectable ECC error")
                 self.assertEqual(nodes.count("is faulty"), 1)
@@ -37,7 +34,7 @@ class FaultTest(unittest.TestCase):
             run = machine.train("mlp", 2)
             run.wait_for_step(3)
             machine.inject(1, "launch")
-            eventually(run.world_changes, 60)
+            wait_until(run.world_changes, timeout_s=60)
             (machine.path / "1.launch").unlink()
             self.assertEqual(run.finish().hashes(), reference.hashes())
             print(run.world_changes())

@@ -2,7 +2,8 @@
 
 import unittest
 
-from machine import Machine, eventually, undisturbed
+from local_cluster import wait_until
+from machine import TIMEOUT_S, Machine, undisturbed
 
 # Sums in another order differ by about 1e-7 per operation, and training amplifies that over its few dozen steps.
 TOLERANCE = 1e-4
@@ -81,5 +82,5 @@ class TrainingTest(unittest.TestCase):
                 return losses != reference.losses()[: len(losses)]
 
             # A run that is only slow has fewer losses, which must not count as a difference.
-            eventually(lambda: has_diverged() or not run.reader.is_alive())
+            wait_until(lambda: has_diverged() or not run.reader.is_alive(), timeout_s=TIMEOUT_S)
             self.assertNotEqual(run.losses(), reference.losses())
