@@ -6,7 +6,6 @@ One coordinator has JOBS ended jobs and a job of STEPS steps, and another has a 
 A figure is the median CPU time of the client and the coordinator together. Reading that time needs Linux.
 """
 
-import json
 import os
 import pty
 import resource
@@ -21,11 +20,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
-from subprocess import DEVNULL, PIPE
+from subprocess import DEVNULL
 from urllib.request import ProxyHandler, build_opener
 
+from report import ROOT
 from report.tables import format_header, format_row
 from step_profile import cpu_clock
+
+sys.path.append(str(ROOT / "python/tests"))
+from local_cluster import Cluster
 
 MAX_ARRAY_JOBS = 1000
 # A coordinator finishes its background work in this time.
@@ -49,42 +52,24 @@ class Load:
     added_mb: float
 
 
-class Cluster:
+class Site:
     """A coordinator and a worker, with all files in one folder."""
 
     def __init__(self, muster: str, stack: ExitStack) -> None:
-        self._muster = muster
-        self._stack = stack
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._project = root / "project"
         self._project.mkdir()
-        self._variables = os.environ | {"HOME": str(root), "MUSTER_STATE": str(root / "state")}
-        options = ["--data", str(root / "data"), "--listen=127.0.0.1:0", "--detect-ms=60000", "--ready-json"]
-        coordinator = self.start("coordinator", *options)
-        assert coordinator.stdout is not None
-        ready = json.loads(coordinator.stdout.readline())
-        self._pid = coordinator.pid
-        self._dashboard = ready["dashboard"]
-        self._variables["MUSTER_COORDINATOR"] = ready["addr"]
-        self.start("worker", "--join", ready["addr"], "--threads=1")
-
-    def start(self, *arguments: str, terminal: int | None = None) -> "subprocess.Popen[bytes]":
-        process = subprocess.Popen(
-            [self._muster, *arguments],
-            stdin=terminal or DEVNULL,
-            stdout=terminal or PIPE,
-            stderr=DEVNULL,
-            cwd=self._project,
-            env=self._variables,
-            start_new_session=True,
-        )
-        self._stack.callback(process.wait)
-        self._stack.callback(process.terminate)
-        return process
+        environment = os.environ | {"HOME": str(root), "MUSTER_STATE": str(root / "state")}
+        cluster = Cluster([muster], environment, self._project, detect_ms=60_000, timeout_s=None)
+        self.cluster = stack.enter_context(cluster)
+        coordinator = cluster.start_coordinator(root / "data")
+        assert coordinator.dashboard is not None
+        self._pid = coordinator.process.pid
+        self._dashboard = coordinator.dashboard
+        cluster.start_worker("worker", "--threads=1")
 
     def run(self, *arguments: str) -> None:
-        command = [self._muster, *arguments]
-        subprocess.run(command, stdout=DEVNULL, stderr=DEVNULL, cwd=self._project, env=self._variables, check=True)
+        self.cluster.run(*arguments, stdout=DEVNULL)
 
     def get(self, route: str) -> None:
         # A reply that comes too late has still cost its time.
@@ -104,7 +89,7 @@ class Cluster:
             self.run("submit", f"--name=array{first}", f"--array=1-{count}", "--hold", "--", "true")
             self.run("cancel", f"array{first}")
 
-    def cpu_ms(self, work: Callable[["Cluster"], object]) -> float:
+    def cpu_ms(self, work: Callable[["Site"], object]) -> float:
         def total_s() -> float:
             usage = resource.getrusage(resource.RUSAGE_CHILDREN)
             return usage.ru_utime + usage.ru_stime + time.clock_gettime(cpu_clock(self._pid))
@@ -113,7 +98,7 @@ class Cluster:
         work(self)
         return 1000 * (total_s() - before)
 
-    def load(self, viewers: Callable[["Cluster", ExitStack], list[int]]) -> Load:
+    def load(self, viewers: Callable[["Site", ExitStack], list[int]]) -> Load:
         """Measure viewers once they have loaded. `viewers` starts them, and returns their processes."""
         before_mb = self._resident_mb()
         with ExitStack() as stack:
@@ -145,74 +130,78 @@ class Cluster:
         return num_pages * resource.getpagesize() / 1e6
 
 
-def ten_dashboards(cluster: Cluster, stack: ExitStack) -> list[int]:
+def ten_dashboards(site: Site, stack: ExitStack) -> list[int]:
     for _ in range(10):
-        stack.enter_context(cluster.page("", "cluster"))
+        stack.enter_context(site.page("", "cluster"))
     return []
 
 
-def forty_job_pages(cluster: Cluster, stack: ExitStack) -> list[int]:
+def forty_job_pages(site: Site, stack: ExitStack) -> list[int]:
     for _ in range(40):
-        stack.enter_context(cluster.page("job=chatty", "lines"))
+        stack.enter_context(site.page("job=chatty", "lines"))
     return []
 
 
-def top(cluster: Cluster, stack: ExitStack) -> list[int]:
+def top(site: Site, stack: ExitStack) -> list[int]:
     screen, terminal = pty.openpty()
     termios.tcsetwinsize(terminal, (50, 160))
-    process = cluster.start("top", terminal=terminal)
+    command = [*site.cluster.muster, "top"]
+    process = subprocess.Popen(
+        command, stdin=terminal, stdout=terminal, stderr=DEVNULL, env=site.cluster.environment, start_new_session=True
+    )
     reader = subprocess.Popen(["cat"], stdin=screen, stdout=DEVNULL, stderr=DEVNULL)
     stack.callback(reader.kill)
+    stack.callback(process.wait)
     stack.callback(process.kill)
     return [process.pid]
 
 
-def submit_after(cluster: Cluster) -> None:
-    cluster.run("submit", f"--name=after{time.monotonic_ns()}", "--hold", "--after=prepare", "--", "true")
+def submit_after(site: Site) -> None:
+    site.run("submit", f"--name=after{time.monotonic_ns()}", "--hold", "--after=prepare", "--", "true")
 
 
-def remove_one(cluster: Cluster) -> None:
-    cluster.run("submit", "--name=short", "--hold", "--", "true")
-    cluster.run("cancel", "short")
-    cluster.run("rm", "short", "--yes")
+def remove_one(site: Site) -> None:
+    site.run("submit", "--name=short", "--hold", "--", "true")
+    site.run("cancel", "short")
+    site.run("rm", "short", "--yes")
 
 
-def back_up_and_restore(cluster: Cluster) -> None:
+def back_up_and_restore(site: Site) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        cluster.run("coordinator", "backup", f"{folder}/backup")
-        cluster.run("coordinator", "restore", f"{folder}/backup", "--data", f"{folder}/data")
+        site.run("coordinator", "backup", f"{folder}/backup")
+        site.run("coordinator", "restore", f"{folder}/backup", "--data", f"{folder}/data")
 
 
-def plan_retention(cluster: Cluster) -> None:
+def plan_retention(site: Site) -> None:
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as policy:
         print("retention.max_age = '300d'", file=policy, flush=True)
-        cluster.run("policy", "set", policy.name)
-        cluster.run("policy", "dry-run")
+        site.run("policy", "set", policy.name)
+        site.run("policy", "dry-run")
 
 
-WORK: dict[str, Callable[[Cluster], None]] = {
-    "`wait`, long job": lambda cluster: cluster.run("wait", "train"),
-    "`logs --tail 10`": lambda cluster: cluster.run("logs", "train", "--tail=10"),
-    "`wait`, short job": lambda cluster: cluster.run("wait", "prepare"),
+WORK: dict[str, Callable[[Site], None]] = {
+    "`wait`, long job": lambda site: site.run("wait", "train"),
+    "`logs --tail 10`": lambda site: site.run("logs", "train", "--tail=10"),
+    "`wait`, short job": lambda site: site.run("wait", "prepare"),
     "`submit --after`": submit_after,
-    "`/metrics`": lambda cluster: cluster.get("/metrics"),
-    "`ps`": lambda cluster: cluster.run("ps"),
-    "`runs`": lambda cluster: cluster.run("runs"),
+    "`/metrics`": lambda site: site.get("/metrics"),
+    "`ps`": lambda site: site.run("ps"),
+    "`runs`": lambda site: site.run("runs"),
     "`submit`, `cancel` and `rm`": remove_one,
     "backup and restore": back_up_and_restore,
     "a dry run of retention": plan_retention,
 }
 
 
-def print_export(cluster: Cluster) -> None:
+def print_export(site: Site) -> None:
     """Time the export of a large model, beside a copy of the exported file."""
     settings = ["name=large", "train.steps=1", "model.hidden=[8192,8192]"]
-    cluster.run("submit", "job.toml", *(f"--set={setting}" for setting in settings))
-    cluster.run("wait", "large")
+    site.run("submit", "job.toml", *(f"--set={setting}" for setting in settings))
+    site.run("wait", "large")
     with tempfile.TemporaryDirectory() as folder:
         model = Path(folder) / "model.safetensors"
-        export_ms = cluster.cpu_ms(lambda it: it.run("export", "large", str(model)))
-        copy_ms = cluster.cpu_ms(lambda _: subprocess.run(["cp", model, f"{model}.copy"], check=True))
+        export_ms = site.cpu_ms(lambda it: it.run("export", "large", str(model)))
+        copy_ms = site.cpu_ms(lambda _: subprocess.run(["cp", model, f"{model}.copy"], check=True))
         size_mb = model.stat().st_size / 1e6
     print(f"Exporting a model of {size_mb:.0f} MB takes {export_ms:.0f} ms, and copying its file {copy_ms:.0f} ms.")
 
@@ -223,19 +212,19 @@ def print_row(name: str, small: float, large: float) -> None:
 
 def main(muster: str, num_jobs: int = 10_000, num_steps: int = 300_000, num_rounds: int = 5) -> None:
     with ExitStack() as stack:
-        clusters = [Cluster(os.path.abspath(muster), stack) for _ in range(2)]
-        for cluster, divisor in zip(clusters, [100, 1], strict=True):
-            cluster.fill(num_jobs // divisor, num_steps // divisor)
+        sites = [Site(os.path.abspath(muster), stack) for _ in range(2)]
+        for site, divisor in zip(sites, [100, 1], strict=True):
+            site.fill(num_jobs // divisor, num_steps // divisor)
         time.sleep(SETTLING_S)
         print(format_header("work", "short history, ms", "long history, ms", "ratio"))
-        print_row("first curves", *(it.cpu_ms(lambda it: it.get("/api/jobs/train/curves")) for it in clusters))
+        print_row("first curves", *(it.cpu_ms(lambda it: it.get("/api/jobs/train/curves")) for it in sites))
         for name, work in WORK.items():
-            rounds = [[cluster.cpu_ms(work) for cluster in clusters] for _ in range(num_rounds)]
+            rounds = [[site.cpu_ms(work) for site in sites] for _ in range(num_rounds)]
             print_row(name, *map(median, zip(*rounds, strict=True)))
-        dashboards = [cluster.load(ten_dashboards) for cluster in clusters]
+        dashboards = [site.load(ten_dashboards) for site in sites]
         print_row("ten dashboards, per second", *(load.cpu_ms_per_s for load in dashboards))
-        print_row("`top`, per second", *(cluster.load(top).cpu_ms_per_s for cluster in clusters))
-        small = clusters[0]
+        print_row("`top`, per second", *(site.load(top).cpu_ms_per_s for site in sites))
+        small = sites[0]
         # A coordinator keeps only the last 16 MiB of a log, so a longer one would cost no more.
         small.run("submit", "--name=chatty", "--", "seq", "--format=%0100.0f", "90000")
         small.run("wait", "chatty")

@@ -17,11 +17,13 @@ import uuid
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from statistics import median
-from subprocess import DEVNULL
 
+from report import ROOT
 from report.tables import format_header, format_row
 
-ADDRESS = "127.0.0.1:4690"
+sys.path.append(str(ROOT / "python/tests"))
+from local_cluster import Cluster, process_tree
+
 NUM_CHECKPOINTS = 4
 POLL_INTERVAL_S = 0.1
 
@@ -43,35 +45,22 @@ sync; echo $PWD > $MARKS/folder; touch $MARKS/saved-$start; exec sleep 3600
 MACHINE = "mount --bind $HOME/id /proc/sys/kernel/random/boot_id && mount -t tmpfs none $0 && exec $@"
 
 
-class Cluster:
+class Machines(Cluster):
     """A coordinator and its workers, with all files in one folder."""
 
-    def __init__(self, muster: str, root: Path, stack: ExitStack) -> None:
-        self.muster = muster
+    def __init__(self, muster: str, root: Path) -> None:
+        environment = {"PATH": os.environ["PATH"], "HOME": str(root)}
+        super().__init__([muster], environment, root / "project", detect_ms=None, timeout_s=None)
         self.root = root
-        self.stack = stack
-        self.workers: dict[str, subprocess.Popen[bytes]] = {}
         self.peak_bytes = 0
         (root / "project").mkdir()
-        self._spawn([muster, "coordinator", f"--data={root}/coordinator", f"--listen={ADDRESS}"], root)
-
-    def _spawn(self, command: list[str], home: Path) -> subprocess.Popen[bytes]:
-        variables = {"PATH": os.environ["PATH"], "HOME": str(home)}
-        process = self.stack.enter_context(subprocess.Popen(command, env=variables, stdout=DEVNULL, stderr=DEVNULL))
-        self.stack.callback(process.kill)
-        return process
-
-    def run(self, *arguments: str) -> None:
-        variables = {"PATH": os.environ["PATH"], "HOME": str(self.root), "MUSTER_COORDINATOR": ADDRESS}
-        command = [self.muster, *arguments]
-        subprocess.run(command, cwd=self.root / "project", env=variables, check=True, capture_output=True)
 
     def add_worker(self, name: str) -> None:
         home = self.root / name
         home.mkdir()
         (home / "id").write_text(str(uuid.uuid4()))
-        worker = [self.muster, "worker", f"--join={ADDRESS}", f"--name={name}"]
-        self.workers[name] = self._spawn(["unshare", "-m", "sh", "-c", MACHINE, f"{self.root}/project", *worker], home)
+        machine = ["unshare", "-m", "env", "-C", "/", "sh", "-c", MACHINE, f"{self.root}/project"]
+        self.start_worker(name, muster=[*machine, *self.muster], HOME=str(home))
 
     def destroy_worker(self, name: str) -> None:
         self.run("drain", name, "--wait")
@@ -96,10 +85,9 @@ class Cluster:
 def peak_bytes(pid: int) -> int:
     """Return the sum of the peak memory of a process and its descendants."""
     total = 0
-    with suppress(OSError, IndexError):
-        total += int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
-        for children in Path(f"/proc/{pid}/task").glob("*/children"):
-            total += sum(peak_bytes(int(child)) for child in children.read_text().split())
+    for process in process_tree(pid):
+        with suppress(OSError, IndexError):
+            total += int(Path(f"/proc/{process}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
     return total
 
 
@@ -117,7 +105,9 @@ def measure(muster: str, num_bytes: int) -> list[list[float]]:
     results = []
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = Cluster(muster, root, stack)
+        cluster = Machines(muster, root)
+        stack.enter_context(cluster)
+        cluster.start_coordinator(root / "coordinator")
         (root / "project/train.sh").write_text(f"BYTES={num_bytes // NUM_CHECKPOINTS} MARKS={root}{SCRIPT}")
         cluster.add_worker("w1")
         cluster.run("submit", "--name=train", "--", "sh", "train.sh")
@@ -134,8 +124,7 @@ def measure(muster: str, num_bytes: int) -> list[list[float]]:
             results.append([move_s, copy_s, new_bytes, cluster.peak_bytes])
             cluster.destroy_worker(f"w{move}")
         cluster.run("cancel", "train")
-        with suppress(subprocess.CalledProcessError):
-            cluster.run("wait", "train")
+        cluster.run("wait", "train", code=None)
     return results
 
 

@@ -23,16 +23,18 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
 from typing import Any
 
+from report import ROOT
 from report.tables import format_header, format_row
 
-JOB_FILE = Path(__file__).resolve().parents[1] / "examples/digits/mlp.toml"
+sys.path.append(str(ROOT / "python/tests"))
+from local_cluster import Cluster
+
+JOB_FILE = ROOT / "examples/digits/mlp.toml"
 JOB = "digits-mlp"
 RANKS_PER_WORKER = 8
 STEPS_PER_CHECKPOINT = 20
-JOIN_TIMEOUT_S = 60
 FIRST_WORKER = "worker-0"
 ORDINARY_WORKER = "worker-1"
 SYSTEM_CALLS = "%file,fsync,fdatasync,getdents64,flock,connect"
@@ -43,7 +45,6 @@ HTTP2_DATA_FRAME = 0
 GRPC_PREFIX_BYTES = 5
 # The first byte of `FromWorker.heartbeat`. On the other stream, it marks a log line, and this job prints none.
 HEARTBEAT_TAG = b"\x12"
-WELCOME_TAG = b"\x0a"
 
 Event = dict[str, Any]
 
@@ -95,7 +96,6 @@ class Proxy:
         self.listener = socket.create_server(("127.0.0.1", 0), backlog=1024)
         self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
         self.counts: list[Count] = []
-        self.welcomes = threading.Semaphore(0)
         threading.Thread(target=self._accept, daemon=True).start()
 
     def _accept(self) -> None:
@@ -114,58 +114,41 @@ class Proxy:
         for message in messages:
             now = time.time()
             self.counts += [Count(now, name), Count(now, f"bytes of {name}", len(message))]
-            if name == "directives" and message.startswith(WELCOME_TAG):
-                self.welcomes.release()
 
 
-class Cluster:
+class CountedCluster:
     """A coordinator and its workers, with all files in one folder."""
 
     def __init__(self, muster: str, root: Path, stack: ExitStack) -> None:
-        self.muster = muster
         self.root = root
-        self.stack = stack
-        self.variables = {"PATH": os.environ["PATH"], "HOME": str(root), "MUSTER_SHARED_MEMORY": "off"}
+        environment = {"PATH": os.environ["PATH"], "HOME": str(root), "MUSTER_SHARED_MEMORY": "off"}
         # All ranks share this machine's cores, and one of them is suspended for a while.
-        options = [f"--data={root}/coordinator", f"--checkpoints={root}/checkpoints", "--detect-ms=60000"]
-        options.append("--dashboard=none")
-        ready = next(self._lines(muster, "coordinator", "--listen=127.0.0.1:0", "--ready-json", *options))
-        self.variables["MUSTER_COORDINATOR"] = json.loads(ready)["addr"]
-        self.proxy = Proxy(self.variables["MUSTER_COORDINATOR"])
+        self.daemons = stack.enter_context(Cluster([muster], environment, detect_ms=60_000, timeout_s=None))
+        options = [f"--checkpoints={root}/checkpoints", "--dashboard=none"]
+        self.proxy = Proxy(self.daemons.start_coordinator(root / "coordinator", *options).address)
         self.events: list[Event] = []
-        self.event_lines: Iterator[bytes] | None = None
-
-    def _lines(self, *command: str) -> Iterator[bytes]:
-        process = self.stack.enter_context(subprocess.Popen(command, env=self.variables, stdout=PIPE, stderr=DEVNULL))
-        self.stack.callback(process.terminate)
-        assert process.stdout is not None
-        return process.stdout
-
-    def run(self, *arguments: str) -> None:
-        subprocess.run([self.muster, *arguments], env=self.variables, check=True, capture_output=True)
+        self.event_lines: Iterator[str] | None = None
 
     def add_worker(self, name: str) -> None:
-        """Start a worker, and wait until it has joined."""
         strace = ["strace", "-Dfyqq", "-ttt", "--seccomp-bpf", f"--trace={SYSTEM_CALLS}", f"-o{self.root}/{name}.trace"]
-        options = [f"--name={name}", f"--state={self.root}/{name}", f"--devices={RANKS_PER_WORKER}", "--threads=1"]
+        options = [f"--state={self.root}/{name}", f"--devices={RANKS_PER_WORKER}", "--threads=1"]
         prefix = strace if name in (FIRST_WORKER, ORDINARY_WORKER) else []
         # The ranks must leave CPU time for the coordinator and the proxy.
-        self._lines("nice", "-n19", *prefix, self.muster, "worker", f"--join={self.proxy.address}", *options)
-        # Without a job, the only directive with this tag welcomes a worker.
-        if not self.proxy.welcomes.acquire(timeout=JOIN_TIMEOUT_S):
-            sys.exit(f"{name} has not joined")
+        muster = ["nice", "-n19", *prefix, *self.daemons.muster]
+        self.daemons.start_worker(name, *options, join=self.proxy.address, muster=muster)
 
     def submit(self, num_ranks: int) -> None:
         sizes = ("train.logical_shards", "train.global_batch_size", "workers.min", "workers.max")
         settings = [f"{key}={num_ranks}" for key in sizes]
         settings += ["model.hidden=[8]", "train.steps=1000000", "train.evaluate_every_steps=1000000"]
         settings.append(f"checkpoint.every_steps={STEPS_PER_CHECKPOINT}")
-        self.run("submit", str(JOB_FILE), *(f"--set={setting}" for setting in settings))
+        self.daemons.run("submit", str(JOB_FILE), *(f"--set={setting}" for setting in settings))
 
     def wait_for(self, kind: str, is_match: Callable[[Event], bool] = lambda _: True) -> Event:
         """Return the job's next matching event."""
         if self.event_lines is None:
-            self.event_lines = self._lines(self.muster, "logs", JOB, "--events", "--follow")
+            self.event_lines = self.daemons.spawn("logs", JOB, "--events", "--follow").stdout
+        assert self.event_lines is not None
         for line in self.event_lines:
             event = json.loads(line)
             self.events.append(event)
@@ -217,7 +200,7 @@ def read_links(pids: set[int]) -> tuple[Counter[int], Counter[int]]:
     return num_links, sent_bytes
 
 
-def measure(cluster: Cluster, num_ranks: int) -> dict[tuple[str, str], float]:
+def measure(cluster: CountedCluster, num_ranks: int) -> dict[tuple[str, str], float]:
     """Return the counts per rank, by phase and measure."""
     for index in range(-(-num_ranks // RANKS_PER_WORKER)):
         cluster.add_worker(f"worker-{index}")
@@ -244,12 +227,12 @@ def measure(cluster: Cluster, num_ranks: int) -> dict[tuple[str, str], float]:
     recovered = cluster.wait_for("step", lambda event: event["generation"] == world["generation"])
     phases.append(Phase("recovery", killed, recovered["time"]))
 
-    cluster.run("cancel", JOB)
+    cluster.daemons.run("cancel", JOB)
     cluster.wait_for("finished")
     resubmitted = time.time()
     cluster.submit(num_ranks)
     phases.append(Phase("resume", resubmitted, cluster.wait_for("step")["time"]))
-    cluster.run("cancel", JOB)
+    cluster.daemons.run("cancel", JOB)
     cluster.wait_for("finished")
 
     result: defaultdict[tuple[str, str], float] = defaultdict(float)
@@ -277,7 +260,7 @@ def main() -> None:
     results = []
     for num_ranks in sizes:
         with tempfile.TemporaryDirectory() as root, ExitStack() as stack:
-            results.append(measure(Cluster(muster, Path(root), stack), num_ranks))
+            results.append(measure(CountedCluster(muster, Path(root), stack), num_ranks))
     print(format_header("phase", "per rank", *(f"{size:,} ranks" for size in sizes)))
     phases = list(dict.fromkeys(phase for phase, _ in results[0]))
     for key in sorted(set().union(*results), key=lambda key: (phases.index(key[0]), key[1])):

@@ -12,7 +12,6 @@ import os
 import re
 import signal
 import socketserver
-import subprocess
 import sys
 import tempfile
 import threading
@@ -20,7 +19,10 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from runs import Run, gpt, settings, train
+from runs import ROOT, Run, gpt, settings, train
+
+sys.path.append(str(ROOT / "python/tests"))
+from local_cluster import Cluster
 
 LIMIT = 1_000_000_000
 RANKS = 4
@@ -88,21 +90,15 @@ def capped(muster: str, job: list[str], killer: Killer) -> Run:
     with contextlib.ExitStack() as stack:
         state = stack.enter_context(tempfile.TemporaryDirectory())
         env = {**os.environ, "MUSTER_LOG": "error", "MUSTER_RANK_HALT": f"127.0.0.1:{killer.server_address[1]}"}
-
-        def start(*command: str) -> subprocess.Popen[bytes]:
-            process = stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))
-            stack.callback(process.terminate)
-            return process
-
-        ready = start(muster, "coordinator", "--data", f"{state}/c", "--listen", "127.0.0.1:0", "--ready-json").stdout
-        assert ready
-        address = env["MUSTER_COORDINATOR"] = json.loads(ready.readline())["addr"]
-        for number in range(RANKS):
-            enter = f'echo $$ > {stack.enter_context(memory_cgroup(number))}/cgroup.procs && exec "$@"'
-            options = ["--name", f"w{number}", "--state", f"{state}/w{number}", "--devices", "1", "--threads", "1"]
-            start("sh", "-c", enter, "sh", muster, "worker", "--join", address, *options)
-        subprocess.run([muster, "submit", *job], env=env, check=True, capture_output=True)
-        subprocess.run([muster, "wait", "gpt2"], env=env, check=False, capture_output=True)
+        groups = [stack.enter_context(memory_cgroup(number)) for number in range(RANKS)]
+        cluster = stack.enter_context(Cluster([muster], env, detect_ms=None, timeout_s=None))
+        cluster.start_coordinator(Path(state, "c"))
+        for number, group in enumerate(groups):
+            limited = ["sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh", muster]
+            options = [f"--state={state}/w{number}", "--devices=1", "--threads=1"]
+            cluster.start_worker(f"w{number}", *options, muster=limited)
+        cluster.run("submit", *job)
+        cluster.run("wait", "gpt2", code=None)
         (events,) = Path(state, "c", "events").glob("*.jsonl")
         return Run([json.loads(line) for line in events.read_text().splitlines()])
 

@@ -1,9 +1,13 @@
 """Three Muster coordinators and a worker, with default settings."""
 
 import json
+import sys
 from pathlib import Path
 
-from .scheduler import NUM_SLOTS, Scheduler, wait_until
+from .scheduler import NUM_SLOTS, Scheduler
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "python/tests"))
+from local_cluster import Cluster, private_environment
 
 ADDRESSES = {member: f"127.0.0.1:{4600 + member}" for member in (1, 2, 3)}
 
@@ -14,22 +18,15 @@ class Muster(Scheduler):
         self._binary = binary
         self._coordinator_pids: list[int] = []
         self._num_arrays = 0
-        self.variables = {
-            "MUSTER_COORDINATOR": ",".join(ADDRESSES.values()),
-            "MUSTER_STATE": str(folder / "state"),
-            "MUSTER_CACHE": str(folder / "cache"),
-            "XDG_CONFIG_HOME": str(folder / "config"),
-        }
+        # The end of the round's PID namespace stops the daemons.
+        self._cluster = Cluster([binary], private_environment(folder), detect_ms=None)
 
     def start(self) -> None:
-        peers = ",".join(f"{member}={address}" for member, address in ADDRESSES.items())
         for member in ADDRESSES:
-            name = f"coordinator-{member}"
-            options = ["--data", str(self.folder / name), "--id", str(member), "--peers", peers]
-            self._coordinator_pids.append(self.spawn(name, self._binary, "coordinator", *options))
-        options = ["--join", self.variables["MUSTER_COORDINATOR"], "--gpus", "none", "--devices", str(NUM_SLOTS)]
-        self.spawn("worker", self._binary, "worker", *options)
-        wait_until(lambda: " connected " in self.run(self._binary, "nodes", check=False), "Muster's worker")
+            coordinator = self._cluster.start_member(member, ADDRESSES, self.folder / f"coordinator-{member}")
+            self._coordinator_pids.append(coordinator.process.pid)
+        self._cluster.start_worker("worker", "--gpus=none", f"--devices={NUM_SLOTS}")
+        self.variables = self._cluster.environment
 
     def leader_pid(self) -> int:
         status = json.loads(self.run(self._binary, "coordinator", "status", "--json"))
