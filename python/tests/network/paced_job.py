@@ -1,4 +1,7 @@
-"""A small job that trains slowly until the file ``hurry`` exists, for tests of launchers."""
+"""A small job that trains slowly until the file ``stop`` exists, for tests of launchers.
+
+With the variable ``STEPS``, it trains that many steps at full speed instead.
+"""
 
 import hashlib
 
@@ -13,16 +16,21 @@ data = torch.utils.data.TensorDataset(torch.randn(120, 4), torch.randn(120, 1))
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 run = muster.Run(model, optimizer)
-for step in run.steps(data, batch_size=24, epochs=160):
+for step in run.steps(data, batch_size=24, count=int(os.environ.get("STEPS", 10**6))):
     for x, y in step:
         (model(x) - y).pow(2).mean().backward()
     optimizer.step()
     with open("steps", "a") as file:
         file.write(f"{socket.gethostname()} {os.getpid()} {run.step}\\n")
-    if not os.path.exists("hurry"):
+    if os.path.exists("stop"):
+        run.stop()
+    elif "STEPS" not in os.environ:
         print("trained", flush=True)
         time.sleep(0.5)
 run.export("model.safetensors")
+if run.is_first:
+    with open("num-steps", "w") as file:
+        file.write(str(run.step))
 """
 
 
@@ -60,7 +68,6 @@ class PacedJobTest(SiteTest):
 
     def assert_model_is_undisturbed(self, site):
         folder = self.folder(main=PROGRAM)
-        (folder / "hurry").touch()
-        reference = self.launch(folder, "--shards=8", OMP_NUM_THREADS="1")
+        reference = self.launch(folder, "--shards=8", OMP_NUM_THREADS="1", STEPS=site.read("num-steps"))
         self.assertEqual(reference.wait(), 0, reference.read())
         self.assertEqual(model_hash(site.folder), model_hash(folder))

@@ -56,7 +56,7 @@ class OutageTest(PacedJobTest):
         return site
 
     def complete(self, site):
-        (site.folder / "hurry").touch()
+        (site.folder / "stop").touch()
         self.assertEqual([host.wait() for host in site.hosts], [0, 0], site.logs())
         self.assert_no_step_was_lost(site)
         self.assert_model_is_undisturbed(site)

@@ -58,7 +58,7 @@ class GuideTest(PacedJobTest):
         lost = next(node for node in others if node in ranks)
         slurm.fail(lost)
         wait_for_steps(site, first, *(node for node in others if node is not lost))
-        (site.folder / "hurry").touch()
+        (site.folder / "stop").touch()
         slurm.wait_for("JobState", "COMPLETED")
         self.assertEqual(slurm.field("Restarts"), "0")
         self.assert_model_is_undisturbed(site)
@@ -85,7 +85,7 @@ class GuideTest(PacedJobTest):
         slurm.fail(wait_for_training(slurm, num_restarts=3)[1])
         self.assertIn("the first node has failed; requeueing", site.read(f"state-node0/slurm-{slurm.job}.log"))
 
-        (site.folder / "hurry").touch()
+        (site.folder / "stop").touch()
         slurm.wait_for("JobState", "COMPLETED")
         self.assertEqual(slurm.field("Restarts"), "3")
         self.assert_model_is_undisturbed(site)

@@ -22,9 +22,7 @@ class OptionTest(LauncherTest):
     @pytest.mark.full
     def test_spares_are_added_to_a_total_and_taken_from_a_node(self):
         for option in ("--nproc=2", "--nproc-per-node=3"):
-            folder = self.folder(main=PROGRAM.replace("epochs=160", "epochs=1"))
-            (folder / "hurry").touch()
-            launcher = self.launch(folder, option, "--spares=1")
+            launcher = self.launch(self.folder(main=PROGRAM), option, "--spares=1", STEPS="5")
             self.assertEqual(launcher.wait(), 0, launcher.read())
             self.assertIn("running on 2 ranks", launcher.read())
             self.assertIn("2 shards of 12", launcher.read())
@@ -55,7 +53,7 @@ class SpareNodeTest(PacedJobTest):
         training[-1].power_off()
         left = [host for host in site.hosts if host is not training[-1]]
         wait_for_steps(site, *left)
-        (site.folder / "hurry").touch()
+        (site.folder / "stop").touch()
         self.assertEqual([host.wait() for host in left], [0, 0], site.logs())
         self.assert_no_step_was_lost(site)
         return left
