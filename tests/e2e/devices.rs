@@ -12,7 +12,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use muster_tests::{Sandbox, Signal, TrainCommand, TrainOutcome, TrainProcess};
+use muster_tests::{Failpoints, Sandbox, TrainCommand, TrainOutcome, TrainProcess};
 
 const STEPS: u64 = 40;
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -39,6 +39,15 @@ fn job(sandbox: &Sandbox, num_workers: u32) -> TrainCommand<'_> {
             "MUSTER_KERNELS",
             concat!(env!("CARGO_TARGET_TMPDIR"), "/kernels"),
         )
+}
+
+/// Like `TrainCommand::start_and_kill` after 10 steps, but with time to compile the kernels.
+fn start_and_kill<'a>(sandbox: &Sandbox, job: TrainCommand<'a>, rank: u64) -> TrainProcess<'a> {
+    let failpoints = Failpoints::new();
+    let pause = failpoints.pause_at(rank, 10);
+    let train = job.use_failpoints(&failpoints).start();
+    sandbox.kill_paused(pause.wait("ten steps", TIMEOUT));
+    train
 }
 
 fn finish(sandbox: &Sandbox, train: TrainProcess<'_>, label: &str) -> TrainOutcome {
@@ -77,9 +86,7 @@ fn results_are_identical_for_any_world_size_and_after_a_kill() {
     assert!(count_device_connections(sandbox.path()) >= 2);
 
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let train = job(&sandbox, 3).start();
-    train.wait_for_step(10, TIMEOUT);
-    train.kill(train.pid_of_rank(1), Signal::KILL);
+    let train = start_and_kill(&sandbox, job(&sandbox, 3), 1);
     let killed = finish(&sandbox, train, "one of three killed");
     assert_eq!(killed.hashes(), one_rank.hashes());
     assert!(killed.events_of_kind("generation").count() > 1);
@@ -92,9 +99,7 @@ fn results_are_identical_for_any_world_size_and_after_a_kill() {
 #[test]
 fn fast_reduction_trains_and_loses_no_step() {
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
-    let train = job(&sandbox, 3).set("train.reduction=fast").start();
-    train.wait_for_step(10, TIMEOUT);
-    train.kill(train.pid_of_rank(0), Signal::KILL);
+    let train = start_and_kill(&sandbox, job(&sandbox, 3).set("train.reduction=fast"), 0);
     let fast = finish(&sandbox, train, "one of three killed");
     let sandbox = Sandbox::new(env!("CARGO_BIN_EXE_muster"));
     let canonical = finish(&sandbox, job(&sandbox, 1).start(), "one rank");

@@ -64,14 +64,16 @@ fn every_rank_second_is_accounted_for_after_a_failure() {
     let failpoints = Failpoints::new();
     cluster.use_failpoints(&failpoints);
     let pause = failpoints.pause_at(1, 100);
+    let final_pause = failpoints.pause_at(0, 200);
     let settings = ["workers.min=1", "workers.max=2", "train.epochs=60"];
     // Submit first, so that the job spends some time queued.
     cluster.submit("small.toml", &settings);
     cluster.start_worker("a", 2);
     cluster.sandbox.kill_paused(pause.wait("steps", TIMEOUT));
+    let running_job = show_job(&cluster);
+    drop(final_pause);
     // Ranks stop checking failpoints from here on, and run at full speed.
     drop(failpoints);
-    let running_job = show_job(&cluster);
     assert!(
         total_seconds(&running_job["rank_time"]) > 0.0,
         "{running_job:#}"

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use muster_tests::{Cluster, ControlGroup, Signal, baseline_hashes, eventually};
+use muster_tests::{Cluster, ControlGroup, Failpoints, Signal, baseline_hashes, eventually};
 
 use crate::isolation::{cluster_with_accounts, run_as, run_ok_as, start_worker};
 use crate::orphans::leftovers::kill_supervisors;
@@ -201,13 +201,16 @@ fn unprivileged_worker_warns_once_and_enforces_memory_limits_by_polling() {
 }
 
 #[test]
-#[ignore = "trains 1,000 steps twice, once beside greedy jobs"]
+#[ignore = "trains twice, once beside greedy jobs"]
 fn job_keeps_its_hashes_beside_another_users_greedy_jobs() {
     let Some(mut cluster) = cluster_with_accounts().filter(|_| can_create_groups()) else {
         return;
     };
-    let steps = "train.steps=1000";
+    let steps = "train.steps=300";
     let expected = baseline_hashes(BINARY, "small.toml", &[steps]);
+    let failpoints = Failpoints::new();
+    cluster.use_failpoints(&failpoints);
+    let pause = failpoints.pause_at(0, 20);
     // Both workers share this machine and one control group.
     start_worker(&mut cluster, "a", 0, "state-a");
     start_worker(&mut cluster, "b", 0, "state-b");
@@ -229,9 +232,7 @@ fn job_keeps_its_hashes_beside_another_users_greedy_jobs() {
         "submit small.toml --set name=train --set {steps} --set workers.max=1 --cpus 1 --memory 1GiB"
     );
     run_ok_as(&cluster, "ann", &submit.split(' ').collect::<Vec<_>>());
-    eventually(TIMEOUT, "a step", || {
-        cluster.events_of_kind("train", "step").pop()
-    });
+    let paused_rank = pause.wait("some steps", TIMEOUT);
     fs::write(cluster.sandbox.path().join("go"), "").unwrap();
     let output = run_as(&cluster, "ben", &["wait", "greedy"]);
     let message = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -239,6 +240,7 @@ fn job_keeps_its_hashes_beside_another_users_greedy_jobs() {
         !output.status.success() && message.contains(CAUSE),
         "{message}"
     );
+    drop(paused_rank);
     assert_eq!(cluster.hashes("train"), expected);
     assert_eq!(cluster.events_of_kind("train", "generation").len(), 1);
 

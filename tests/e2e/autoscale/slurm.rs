@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use muster_tests::{Cluster, Network, baseline_hashes, eventually};
+use muster_tests::{Cluster, Failpoints, Network, baseline_hashes, eventually};
 
 use super::{
     BINARY, PROVIDERS, TIMEOUT, cluster_with_pool, start_autoscaler, wait_for_log, write_script,
@@ -38,8 +38,8 @@ const ISOLATE: &str = "mount -t tmpfs none disk && mount -t tmpfs none project &
     mount --bind disk/id /proc/sys/kernel/random/boot_id &&
     MUSTER_WORK=$PWD/disk/work exec \"$@\"";
 
-/// The job must still be running after Slurm has replaced two machines, even on a fast CPU.
-const STEPS: &str = "train.steps=24000";
+/// The job takes one step per poll while Slurm starts machines. A wait has fewer than 500 polls.
+const STEPS: &str = "train.steps=2000";
 
 /// Returns a command that belongs to the sandbox, and so ends with it.
 fn command(cluster: &Cluster, line: &str) -> Command {
@@ -95,16 +95,12 @@ fn start_slurm(cluster: &mut Cluster) {
     });
 }
 
-/// Waits until the job has had worlds of these sizes in this order, with any others between them.
-#[track_caller]
-fn wait_for_worlds(cluster: &Cluster, sizes: &[u64]) {
-    eventually(TIMEOUT, &format!("worlds of {sizes:?} ranks"), || {
-        let mut worlds = cluster.events_of_kind("digits", "generation").into_iter();
-        let has_all = sizes
-            .iter()
-            .all(|size| worlds.any(|world| world["world_size"] == *size));
-        has_all.then_some(())
-    });
+/// Returns whether the job has had worlds of these sizes in this order, with any others between.
+fn has_had_worlds(cluster: &Cluster, sizes: &[u64]) -> bool {
+    let mut worlds = cluster.events_of_kind("digits", "generation").into_iter();
+    sizes
+        .iter()
+        .all(|size| worlds.any(|world| world["world_size"] == *size))
 }
 
 #[test]
@@ -122,8 +118,13 @@ fn elastic_job_survives_scancel_and_preemption() {
     let mut cluster = cluster_with_pool(&format!("{PROVIDERS}/slurm.sh"), keys);
     let folder = cluster.sandbox.path().to_owned();
     run(&cluster, "mkdir disk project");
+    let failpoints = Failpoints::new();
+    let (variable, address) = failpoints.env_var();
     // A worker with a loopback address would assume that the checkpoint folder is shared.
-    let worker = format!("{BINARY} \"$@\" --host={}", Network::HOST);
+    let worker = format!(
+        "env {variable}={address} {BINARY} \"$@\" --host={}",
+        Network::HOST
+    );
     write_script(
         &cluster,
         "isolated",
@@ -138,7 +139,17 @@ fn elastic_job_survives_scancel_and_preemption() {
     fs::write(folder.join("project/job.toml"), job).unwrap();
     fs::write(folder.join("project/run.sh"), "printf done > result").unwrap();
     let _ = cluster.run_ok(&["submit", "project/job.toml", "--after=digits"]);
-    wait_for_worlds(&cluster, &[1]);
+    let mut pause = None;
+    let mut wait_for_worlds = |sizes: &[u64]| {
+        drop(pause.take());
+        let description = format!("worlds of {sizes:?} ranks");
+        failpoints.step_until(&description, TIMEOUT, || {
+            has_had_worlds(&cluster, sizes).then_some(())
+        });
+        // Hold the job until the next wait.
+        pause = Some(failpoints.pause_when(|point| point.rank == 0 && point.name == "reduce"));
+    };
+    wait_for_worlds(&[1]);
     let history = || {
         cluster.json(&["show", "digits", "--json"])["history"]
             .as_u64()
@@ -148,14 +159,16 @@ fn elastic_job_survives_scancel_and_preemption() {
     let first = run(&cluster, "squeue --noheader --format=%i");
     assert_eq!(first.lines().count(), 1);
     let _ = cluster.run_ok(&["scale", "digits", "4"]);
-    wait_for_worlds(&cluster, &[1, 3]);
+    wait_for_worlds(&[1, 3]);
     assert_eq!(run(&cluster, "squeue --noheader").lines().count(), 3);
 
     run(&cluster, &format!("scancel {first}"));
-    wait_for_worlds(&cluster, &[1, 3, 2, 3]);
+    wait_for_worlds(&[1, 3, 2, 3]);
     run(&cluster, "sbatch --partition=urgent --wrap=true");
-    wait_for_worlds(&cluster, &[1, 3, 2, 3, 2, 3]);
+    wait_for_worlds(&[1, 3, 2, 3, 2, 3]);
     assert_eq!(history(), first_history, "the job rolled back");
+    drop(pause);
+    drop(failpoints);
     let _ = cluster.run_ok(&["wait", "report"]);
     let hashes = cluster.hashes("digits");
 

@@ -46,12 +46,7 @@ fn results_and_training_survive_the_loss_of_all_machines() {
         json!(["(coordinators)", "w1"])
     );
 
-    let settings = [
-        EXTENSIBLE[0],
-        "train.steps=1500",
-        "workers.max=2",
-        "checkpoint.every=20",
-    ];
+    let settings = [EXTENSIBLE, ["workers.max=2", "checkpoint.every=20"]].concat();
     let failpoint = failpoints.pause_at(0, 30);
     fleet.submit("small.toml", &settings);
     let _paused = failpoint.wait("step 30", TIMEOUT);
@@ -68,7 +63,7 @@ fn results_and_training_survive_the_loss_of_all_machines() {
     for worker in ["w1", "w2"] {
         add_temporary(&mut fleet, worker);
     }
-    assert_undisturbed(&fleet, 1500);
+    assert_undisturbed(&fleet, 120);
     let worlds = fleet.cluster.events_of_kind("digits", "generation");
     assert!(worlds.iter().any(|it| it["from_step"] != 0), "{worlds:?}");
     assert_eq!(download(&fleet), "older");
