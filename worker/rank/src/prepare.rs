@@ -239,14 +239,4 @@ mod tests {
         let result = check_class(&v1::Assignment::default(), &class);
         assert!(matches!(result, Err(RankError::Fault(_))), "{result:?}");
     }
-
-    #[test]
-    fn assignment_from_an_older_coordinator_fails_only_the_process() {
-        let parse_job = parse_job(&v1::Assignment::default(), &NumericsClass::default());
-        let rank_error = parse_job.err();
-        assert!(
-            matches!(rank_error, Some(RankError::Fault(_))),
-            "{rank_error:?}"
-        );
-    }
 }

@@ -17,7 +17,8 @@ pub(super) fn explain(
     num_ranks: u32,
 ) -> Option<String> {
     let wanted = job.spec.resources();
-    if !footprint::needs_counts_per_worker(&job.spec) {
+    let may_be_oversized = wanted.has_requests() || wanted.single_machine;
+    if !may_be_oversized || !footprint::needs_counts_per_worker(&job.spec) {
         return None;
     }
     let mut offers = Vec::new();

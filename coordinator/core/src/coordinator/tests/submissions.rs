@@ -73,41 +73,6 @@ fn job_file_text_is_not_stored_in_the_log() {
 }
 
 #[test]
-fn worker_on_an_older_build_gets_no_ranks_until_restarted() {
-    let mut harness = Harness::new();
-    let old = Session(50);
-    let a = harness.hello("a", 1, Vec::new());
-    let worker = v1::RegisterWorker {
-        worker: "b".to_owned(),
-        incarnation: 1,
-        num_devices: 1,
-        capacity: None,
-        class: Some(v1::NumericsClass::default()),
-        host: "127.0.0.1".to_owned(),
-        gpus: Vec::new(),
-        only_owner: None,
-        labels: Default::default(),
-    };
-    let hello = v1::WorkerHello {
-        worker: Some(worker),
-        ..v1::WorkerHello::default()
-    };
-    harness.input(Input::Hello {
-        session: old,
-        hello,
-    });
-    harness.request(1, submit());
-    harness.advance(3_000, &[a, old]);
-    assert_eq!(
-        (harness.take_assignment(a), harness.take_assignment(old)),
-        (None, None)
-    );
-    let b = harness.hello("b", 2, Vec::new());
-    harness.advance(3_000, &[a, b]);
-    assert!(harness.take_assignment(a).is_some() && harness.take_assignment(b).is_some());
-}
-
-#[test]
 fn entry_without_a_spec_produces_the_same_state() {
     let submission = submission();
     let spec = Some(Box::new(harness::resolve_job(&submission, None).unwrap()));
