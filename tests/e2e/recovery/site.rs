@@ -68,6 +68,11 @@ impl Site {
         };
         // The name of a user then comes from the environment.
         site.shell(LAPTOP, "mount --bind /dev/null /etc/passwd");
+        fs::write(site.path("nsswitch.conf"), "passwd: files\nhosts: files\n").unwrap();
+        site.shell(
+            LAPTOP,
+            "mount --bind $SITE/nsswitch.conf /etc/nsswitch.conf",
+        );
         fs::write(site.path("clock.c"), include_str!("shifted_clock.c")).unwrap();
         site.shell(LAPTOP, "cc -shared -fPIC -o $SITE/clock.so $SITE/clock.c");
         let format = "truncate -s 1G $IMAGE && mkfs.ext4 -q -E lazy_itable_init=1,lazy_journal_init=1 $IMAGE";
