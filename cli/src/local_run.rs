@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use muster_cluster::job::{JobKind, keys};
+use muster_cluster::job::JobKind;
 use muster_data::{DataSpec, Objective};
+use muster_job::keys;
 use muster_local::local_job::{LocalJob, MAX_DETECT_MS, RunOptions};
 use muster_local::tasks::{DEFAULT_JOIN_TIMEOUT, TaskOptions};
 use muster_runs::state::runs_dir;
@@ -141,6 +142,7 @@ fn reporter(job: &LocalJob<'_>) -> Reporter {
     let has_key = |key| job.request.job.spec.table().get(key).is_some();
     Reporter::new(
         format,
-        formatter.throttled(has_key("train.best") || has_key("train.patience")),
+        formatter
+            .throttled(has_key(keys::train::BEST.path()) || has_key(keys::train::PATIENCE.path())),
     )
 }

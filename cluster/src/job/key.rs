@@ -179,6 +179,22 @@ impl Key {
         self
     }
 
+    /// Replaces the type and range, for a variant of a key that several alternatives share.
+    #[must_use]
+    pub const fn kind(mut self, kind: Kind) -> Self {
+        self.kind = kind;
+        self
+    }
+
+    /// Replaces the example, which is also the default value if the key has one.
+    #[must_use]
+    pub const fn example(mut self, example: &'static str) -> Self {
+        let (Default::Required(text) | Default::Value(text) | Default::Absent(text)) =
+            &mut self.default;
+        *text = example;
+        self
+    }
+
     /// Makes the key optional, with its example as the default value.
     #[must_use]
     pub const fn default_to_example(mut self) -> Self {

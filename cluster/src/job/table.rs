@@ -12,7 +12,7 @@ use super::keys::built_in::{DATA_DIGEST, DATA_READING, MODEL_DIGEST};
 use super::keys::program::{COMMAND, GROUP_SIZE, VARIABLES};
 use super::secrets::is_secret;
 use super::string_list::parse_strings;
-use super::typed_key::{Typed, TypedKey};
+use super::typed_key::TypedKey;
 use super::{arguments, variables};
 
 /// Values by key, such as `model.layers`.
@@ -121,7 +121,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or its text does not parse as `T`.
-    pub fn value<T: FromStr>(&self, key: impl Typed<T>) -> Result<T, TableError> {
+    pub fn value<T: FromStr>(&self, key: TypedKey<T>) -> Result<T, TableError> {
         let text = self.text(key)?;
         let value = text.parse();
         value.map_err(|_| TableError::new(key, Some(text), "a value of another type"))
@@ -131,7 +131,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the text does not parse as `T`.
-    pub fn optional<T: FromStr>(&self, key: impl Typed<T>) -> Result<Option<T>, TableError> {
+    pub fn optional<T: FromStr>(&self, key: TypedKey<T>) -> Result<Option<T>, TableError> {
         match self.get(key) {
             Some(_) => self.value(key).map(Some),
             None => Ok(None),
@@ -142,7 +142,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or is not such an array.
-    pub fn list(&self, key: impl Typed<Vec<u32>>) -> Result<Vec<u32>, TableError> {
+    pub fn list(&self, key: TypedKey<Vec<u32>>) -> Result<Vec<u32>, TableError> {
         let text = self.text(key)?;
         let inner = text
             .strip_prefix('[')
@@ -156,7 +156,7 @@ impl Table {
     ///
     /// # Errors
     /// Returns an error if the key is missing or is not such an array.
-    pub fn strings(&self, key: impl Typed<Vec<String>>) -> Result<Vec<String>, TableError> {
+    pub fn strings(&self, key: TypedKey<Vec<String>>) -> Result<Vec<String>, TableError> {
         let text = self.text(key)?;
         parse_strings(text).ok_or_else(|| TableError::new(key, Some(text), "an array of strings"))
     }
@@ -354,6 +354,11 @@ pub fn identity(keys: &BTreeMap<&str, &str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::job::{Key, Kind};
+
+    fn key<T>(path: &'static str) -> TypedKey<T> {
+        TypedKey::new(Key::of(path, Kind::Text, ""))
+    }
 
     fn table(entries: &[(&str, &str, Affects)]) -> Table {
         let mut table = Table::default();
@@ -419,17 +424,17 @@ mod tests {
             ("a.rate", "1e-8", Affects::Steps),
             ("a.names", r#"["b c", 'd"']"#, Affects::Steps),
         ]);
-        assert_eq!(table.list("a.widths"), Ok(vec![16, 32]));
+        assert_eq!(table.list(key("a.widths")), Ok(vec![16, 32]));
         assert_eq!(
-            table.strings("a.names"),
+            table.strings(key("a.names")),
             Ok(vec!["b c".to_owned(), "d\"".to_owned()])
         );
-        assert_eq!(table.value("a.rate"), Ok(1e-8));
-        assert_eq!(table.optional::<u32>("a.end"), Ok(None));
+        assert_eq!(table.value(key("a.rate")), Ok(1e-8));
+        assert_eq!(table.optional::<u32>(key("a.end")), Ok(None));
         for error in [
-            table.value::<u32>("a.rate").unwrap_err(),
-            table.list("a.rate").unwrap_err(),
-            table.strings("a.widths").unwrap_err(),
+            table.value::<u32>(key("a.rate")).unwrap_err(),
+            table.list(key("a.rate")).unwrap_err(),
+            table.strings(key("a.widths")).unwrap_err(),
             table.text("a.end").unwrap_err(),
         ] {
             assert!(error.to_string().contains(" for a."), "{error}");

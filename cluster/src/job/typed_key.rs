@@ -79,9 +79,3 @@ impl<T> fmt::Display for TypedKey<T> {
         formatter.write_str(self.key.path)
     }
 }
-
-/// A key of type `T`, or a path that has no declaration yet.
-pub trait Typed<T>: AsRef<str> + Copy {}
-impl<T> Typed<T> for TypedKey<T> {}
-impl<T> Typed<T> for &str {}
-impl<T> Typed<T> for &String {}

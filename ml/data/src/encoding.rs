@@ -5,28 +5,23 @@ use std::io::Read;
 use std::path::Path;
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, ISO_2022_JP, UTF_8, UTF_16BE, UTF_16LE};
-use muster_cluster::job::{JobDraft, Key, Kind};
+use muster_cluster::job::JobDraft;
 
 use crate::binary_table::BinaryTable;
 use crate::decompress::{self, read_up_to};
 use crate::error::{DataError, quoted};
+use crate::keys;
 use crate::source::Source;
 
 /// The number of bytes decoded at a time.
 const CHUNK_BYTES: usize = 1 << 16;
-
-/// The key `data.encoding`, which tables and text share.
-pub(crate) const KEY: Key = Key::of("encoding", Kind::Text, "\"windows-1252\"").about(
-    "The encoding of a text file without a byte-order mark, as a WHATWG label such as \
-     \"windows-1252\" or \"shift_jis\"; default: UTF-8.",
-);
 
 /// Reads the label in `data.encoding`.
 ///
 /// # Errors
 /// Returns an error if the label is unknown.
 pub(crate) fn parse_hint(draft: &JobDraft) -> Result<Option<String>, String> {
-    let label = draft.text("data.encoding");
+    let label = draft.text(keys::ENCODING);
     label.map(for_label).transpose()?;
     Ok(label.map(str::to_owned))
 }

@@ -1,6 +1,6 @@
 //! The registry of data formats. Each format has one module and one entry in [`FORMATS`]. The
 //! module contains everything specific to the format: its job keys, file inspection, and conversion
-//! to samples.
+//! to samples. The keys of tables, and those that formats share, are in [`crate::keys`].
 //!
 //! To add a format, write a module that defines a [`Format`] and add it to the list. If the format
 //! has its own hints (job keys that guide file inspection), also add fields to [`DataHints`].
@@ -17,7 +17,7 @@ use std::fs::File;
 use std::path::Path;
 
 use encoding_rs::Encoding;
-use muster_cluster::job::{Affects, JobDraft, Key};
+use muster_cluster::job::{JobDraft, Key, TypedKey};
 use serde::Serialize;
 
 use self::csv::{Label, MissingValues, ParserVersion, TableHints};
@@ -26,6 +26,7 @@ use crate::conversion::{Conversion, Metadata};
 use crate::error::{DataError, MapWriteError};
 use crate::findings::Inspection;
 use crate::head::FileHead;
+use crate::keys;
 use crate::objective::Objective;
 
 /// All formats that a job file can specify. The first is the default. If `muster data` is given
@@ -59,15 +60,8 @@ pub struct Format {
     pub(crate) write: fn(&Conversion<'_>, &File, MapWriteError<'_>) -> Result<Metadata, DataError>,
 }
 
-/// The name of a key in `[data]`, and the reason that its value is invalid.
+/// The path of a key in `[data]`, and the reason that its value is invalid.
 pub(crate) type KeyError = (&'static str, String);
-
-/// Marks a key as a hint, which guides the inspection of the data file. A hint is left out of the
-/// job's settings fingerprint, because the parse settings in `data.reading` already reflect its
-/// effect.
-pub(crate) const fn hint(key: Key) -> Key {
-    key.optional().affects(Affects::Nothing)
-}
 
 impl Format {
     /// Looks up a format by name.
@@ -89,11 +83,11 @@ impl Format {
     }
 
     /// Returns the key that sets the number of classes, which for tokens is the vocabulary size.
-    pub(crate) fn num_classes_key(&self) -> &'static str {
+    pub(crate) fn num_classes_key(&self) -> TypedKey<u32> {
         if self.has_tokens {
-            "data.vocabulary"
+            keys::VOCABULARY
         } else {
-            "data.num_classes"
+            keys::NUM_CLASSES
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Data loading: detects the layout of a data file and converts it to one memory-mapped file of
 //! samples, which all ranks on a machine share.
 //!
-//! 1. [`spec`]: the `[data]` section of a job file. `hints`: the keys that guide file inspection.
-//!    [`Objective`]: the kind of target that samples have.
+//! 1. [`spec`]: the `[data]` section of a job file, and its [`keys`]. `hints`: the keys that guide
+//!    file inspection, such as the `parser_version`. [`Objective`]: the kind of target that samples
+//!    have.
 //! 2. [`formats`]: the supported data formats, one module each.
 //! 3. [`inspection`]: inspects a file once before a job starts. `head` reads the file's first
 //!    bytes, and `findings` defines the results. `digest` detects later changes to the file.
@@ -46,9 +47,11 @@ mod hints;
 mod holdout;
 mod humanize;
 pub mod inspection;
+pub mod keys;
 mod linear_path;
 mod objective;
 mod panics;
+mod parser_version;
 pub mod permutation;
 pub mod philox;
 mod preprocessing;

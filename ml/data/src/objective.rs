@@ -2,8 +2,10 @@
 
 use std::fmt;
 
-use muster_cluster::job::{Key, Table, TableError};
+use muster_cluster::job::{Table, TableError};
 use serde::{Deserialize, Serialize};
+
+use crate::keys;
 
 /// The maximum number of regression targets per sample.
 pub const MAX_TARGETS: u32 = 256;
@@ -24,20 +26,6 @@ pub enum Objective {
 impl Objective {
     /// All objectives.
     pub const ALL: [Self; 3] = [Self::Classification, Self::Regression, Self::Unsupervised];
-
-    /// The `data.objective` key.
-    pub(crate) const KEY: Key = Key::choice(
-        "objective",
-        "objective",
-        &["classification", "regression", "unsupervised"],
-        "\"classification\"",
-    )
-    .default_to_example()
-    .added_later()
-    .about(
-        "\"classification\", \"regression\" or \"unsupervised\"; if unset, it is detected from \
-         the model family and the label column.",
-    );
 
     /// Returns the name used in job files.
     #[must_use]
@@ -60,9 +48,9 @@ impl Objective {
     /// # Errors
     /// Returns an error if this build does not support the objective.
     pub fn from_table(table: &Table) -> Result<Self, TableError> {
-        let objective = table.get("data.objective");
+        let objective = table.get(keys::OBJECTIVE);
         let objective = objective.map_or(Some(Self::Classification), Self::named);
-        objective.ok_or_else(|| table.unknown("data.objective", "an objective of this build"))
+        objective.ok_or_else(|| table.unknown(keys::OBJECTIVE, "an objective of this build"))
     }
 
     /// Returns the number of 32-bit words that hold one sample's label, given the number of classes

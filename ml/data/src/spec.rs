@@ -4,11 +4,13 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use muster_cluster::job::{Affects, Alternative, Choice, Key, Kind, Section, Table, TableError};
+use muster_cluster::job::keys::built_in::DATA_DIGEST;
+use muster_cluster::job::{Alternative, Choice, Section, Table, TableError};
 
 use crate::formats::images::{ImagePreprocessing, ImageRules};
 use crate::formats::{FORMATS, Format};
-use crate::objective::{MAX_TARGETS, Objective};
+use crate::keys;
+use crate::objective::Objective;
 
 pub use crate::hints::{has_hints, hint_values, hints, validate_hints};
 
@@ -49,23 +51,23 @@ impl DataSpec {
         let format = format_of(table)?;
         let objective = Objective::from_table(table)?;
         Ok(Self {
-            source: PathBuf::from(table.text("data.source")?),
+            source: PathBuf::from(table.text(keys::SOURCE)?),
             format,
-            shape: table.list("data.shape")?,
+            shape: table.list(keys::SHAPE)?,
             objective,
             num_classes: match objective {
                 Objective::Classification => table.value(format.num_classes_key())?,
-                Objective::Regression => table.optional("data.num_targets")?.unwrap_or(1),
+                Objective::Regression => table.optional(keys::NUM_TARGETS)?.unwrap_or(1),
                 Objective::Unsupervised => 0,
             },
             scale: if format.is_tokens() || format.is_images() {
                 1.0
             } else {
-                table.value("data.scale")?
+                table.value(keys::SCALE)?
             },
-            holdout: table.value("data.holdout")?,
-            digest: table.text("data.digest")?.to_owned(),
-            parse_settings: table.text("data.reading")?.to_owned(),
+            holdout: table.value(keys::HOLDOUT)?,
+            digest: table.text(DATA_DIGEST)?.to_owned(),
+            parse_settings: table.text(keys::READING)?.to_owned(),
         })
     }
 
@@ -91,28 +93,9 @@ pub fn is_tokens(table: &Table) -> Result<bool, TableError> {
 }
 
 fn format_of(table: &Table) -> Result<&'static Format, TableError> {
-    let format = Format::named(table.text("data.format")?);
-    format.ok_or_else(|| table.unknown("data.format", "a data format supported by this build"))
+    let format = Format::named(table.text(keys::FORMAT)?);
+    format.ok_or_else(|| table.unknown(keys::FORMAT, "a data format supported by this build"))
 }
-
-/// The keys shared by all formats.
-const COMMON_KEYS: [Key; 5] = [
-    Key::of("source", Kind::Path, "\"digits.csv.gz\"")
-        .affects(Affects::Nothing)
-        .about("The path of the data file, relative to the job file, or its URL."),
-    Objective::KEY,
-    Key::integer("num_targets", 1, MAX_TARGETS as u64, "1")
-        .optional()
-        .about("Regression only: the number of targets; default: the number found in the file."),
-    Key::fraction("holdout", "0.2").default_to_example().about(
-        "The fraction of samples used for validation. An unsupervised job may set it to 0, to \
-         train and validate on all samples.",
-    ),
-    Key::of("reading", Kind::Text, "\"\"")
-        .default_to_example()
-        .added_later()
-        .about("The parse settings that Muster detected for the file; do not set this by hand."),
-];
 
 /// Returns the schema of the `[data]` section.
 #[must_use]
@@ -126,13 +109,11 @@ pub fn section() -> Section {
         name: format.name,
         keys: format.keys,
     };
-    // Stored jobs may predate this key.
-    let format = Key::choice("format", "data format", &[], "\"csv\"").default_to_example();
     Section {
         name: "data",
-        keys: COMMON_KEYS.to_vec(),
+        keys: keys::COMMON_KEYS.to_vec(),
         choice: Some(Choice {
-            key: format.added_later().about(&FORMAT_HELP),
+            key: keys::FORMAT.key.about(&FORMAT_HELP),
             alternatives: FORMATS.into_iter().map(alternative).collect(),
         }),
     }

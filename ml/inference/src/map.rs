@@ -1,6 +1,7 @@
 //! The grid of a self-organizing map: the distances between its cells, and their sample counts.
 
 use muster_models::OutputKind;
+use muster_models::families::som;
 
 use crate::chunks::{self, Chunk};
 use crate::source::{Samples, Source};
@@ -22,7 +23,7 @@ impl Map {
     #[must_use]
     pub fn of(model: &Model) -> Option<Self> {
         let (shape, weights) = model.parameter("map.weight")?;
-        let num_columns = model.option("model.columns")?.parse().ok()?;
+        let num_columns = model.option(som::COLUMNS)?.parse().ok()?;
         Some(Self::from_weights(&weights, *shape.last()?, num_columns))
     }
 

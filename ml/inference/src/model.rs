@@ -14,10 +14,11 @@ use muster_models::{
 };
 use muster_tensor::Device;
 use muster_trainer::checkpoint::{self, ModelCard, NamedTensor, SavedModel};
+use muster_trainer::job::TypedKey;
 use muster_trainer::job::{Affects, Table};
 use muster_trainer::recipe::Precision;
 use muster_trainer::sequential::{Parameters, SequentialModel};
-use muster_trainer::{Batch, Entry, Learner, LearnerError, Metrics, shard_pass};
+use muster_trainer::{Batch, Entry, Learner, LearnerError, Metrics, keys, shard_pass};
 
 use crate::predictions::Predictions;
 use crate::{Error, ProgramWeights};
@@ -71,21 +72,15 @@ impl Model {
         // The options come from a file, so validate them like a job's options.
         let assignments = family.options().iter();
         let assignments: Vec<String> = assignments
-            .filter_map(|key| {
-                Some(format!(
-                    "{}={}",
-                    key.name,
-                    table.get(format!("model.{}", key.name))?
-                ))
-            })
+            .filter_map(|key| Some(format!("{}={}", key.name, table.get(key.path)?)))
             .collect();
         let assignments: Vec<&str> = assignments.iter().map(String::as_str).collect();
         let mut options =
             options(family.name(), &assignments).map_err(|error| saved.error(error))?;
         let objective = Objective::from_table(&table).map_err(|error| saved.error(error))?;
-        options.set("data.objective", objective, Affects::Nothing);
-        if let Some(parse_settings) = table.get("data.reading") {
-            options.set("data.reading", parse_settings, Affects::Nothing);
+        options.set(keys::data::OBJECTIVE, objective, Affects::Nothing);
+        if let Some(parse_settings) = table.get(keys::data::READING) {
+            options.set(keys::data::READING, parse_settings, Affects::Nothing);
         }
         let samples = SampleShape {
             shape: card.shape.clone(),
@@ -101,7 +96,7 @@ impl Model {
                 .into());
         }
         let mut compute_options = ComputeOptions::on(Device::Host);
-        if table.get("train.precision") == Some("bf16") {
+        if table.is(keys::train::PRECISION, Precision::Bf16) {
             compute_options.precision = Precision::Bf16;
         }
         let learner = build_model(&options, &samples, &compute_options)
@@ -288,7 +283,7 @@ impl Model {
     }
 
     /// Returns the text of one of the family's options, such as `model.rows`.
-    pub(crate) fn option(&self, key: &str) -> Option<&str> {
+    pub(crate) fn option<T>(&self, key: TypedKey<T>) -> Option<&str> {
         self.options.get(key)
     }
 

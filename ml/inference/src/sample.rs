@@ -3,6 +3,7 @@
 use std::fmt;
 
 use muster_models::families::Decoder;
+use muster_trainer::keys;
 use muster_trainer::rng::ShardRng;
 
 use crate::{Error, Model};
@@ -44,7 +45,7 @@ impl Model {
     pub fn has_byte_tokens(&self) -> bool {
         self.card()
             .settings
-            .get("data.format")
+            .get(keys::data::FORMAT.path())
             .is_some_and(|format| format == "text")
     }
 }

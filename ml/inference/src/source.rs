@@ -7,7 +7,7 @@ use muster_data::formats::csv::count_dropped_rows;
 use muster_data::{
     DataError, DataHints, DataSpec, Row, SampleReader, digest_data, inherited_encoding, inspection,
 };
-use muster_trainer::{Dataset, LearnerError};
+use muster_trainer::{Dataset, LearnerError, keys};
 
 use crate::chunks::{self, Chunk};
 use crate::{Error, Model};
@@ -131,7 +131,7 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
     let path = samples.path();
     let mut card = model.card().clone();
     card.settings
-        .insert("data.source".to_owned(), String::new());
+        .insert(keys::data::SOURCE.to_string(), String::new());
     let spec = DataSpec {
         source: path.to_owned(),
         ..DataSpec::from_table(&card.table()).map_err(LearnerError::from)?

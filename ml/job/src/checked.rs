@@ -7,8 +7,9 @@ use muster_cluster::job::spec::WorkersSpec;
 use muster_cluster::job::{JobDraft, JobSpec, Override};
 use muster_data::DataHints;
 use muster_inference::ModelCard;
+use muster_models::families::gpt;
 use muster_program::requirements::Requirements;
-use muster_trainer::warning;
+use muster_trainer::{keys, warning};
 
 use crate::data::DataInfo;
 use crate::error::Error;
@@ -123,7 +124,7 @@ impl CheckedJob {
         };
         let min = self.workers().min.min(max);
         self.file
-            .set_numbers([("workers.min", min), ("workers.max", max)])
+            .set_numbers([(keys::workers::MIN, min), (keys::workers::MAX, max)])
     }
 
     /// Inspects the data file, fills in the settings inferred from it, and checks that the model is
@@ -145,7 +146,7 @@ impl CheckedJob {
     pub(crate) fn inspect_with_current_parser(&self) -> Result<PreparedJob, Error> {
         let mut file = self.file.clone();
         let version = parser::CURRENT.to_string();
-        file.merge(&[Override::inferred(parser::KEY, &version)])?;
+        file.merge(&[Override::inferred(keys::data::PARSER_VERSION, &version)])?;
         let hints = DataHints {
             has_default_version: true,
             ..muster_data::spec::hints(&file.draft)?
@@ -182,10 +183,10 @@ impl CheckedJob {
         // The summary of the data file already reports what these keys contain.
         let is_detected = |key: &str| {
             [
-                "data.shape",
-                "data.num_classes",
-                "data.num_targets",
-                "data.reading",
+                keys::data::SHAPE.path(),
+                keys::data::NUM_CLASSES.path(),
+                keys::data::NUM_TARGETS.path(),
+                keys::data::READING.path(),
             ]
             .contains(&key)
                 && draft.value(key).is_some()
@@ -194,9 +195,9 @@ impl CheckedJob {
             self.chosen.value(key).is_none() && !is_detected(key)
         }));
         let is_unset = |key| draft.value(key).is_none();
-        if draft.text("model.family") == Some("gpt")
-            && is_unset("model.layers")
-            && is_unset("model.width")
+        if draft.text(keys::model::FAMILY) == Some("gpt")
+            && is_unset(gpt::LAYERS)
+            && is_unset(gpt::WIDTH)
         {
             notices.push(warning!(
                 Speed,
@@ -211,7 +212,8 @@ impl CheckedJob {
 /// Checks that a program's requirements can be read. Returns a warning if they are not pinned.
 fn check_requirements(spec: &JobSpec) -> Result<Option<String>, Error> {
     let path = |key| spec.table().get(key).map(Path::new);
-    let Some((folder, path)) = path("program.folder").zip(path("program.requirements")) else {
+    let Some((folder, path)) = path(keys::program::FOLDER).zip(path(keys::program::REQUIREMENTS))
+    else {
         return Ok(None);
     };
     let requirements = Requirements::read(folder, path).map_err(|reason| {

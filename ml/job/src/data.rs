@@ -10,8 +10,9 @@ use muster_data::inspection::{Inspection, format_of, inspect_file};
 use muster_data::spec::has_hints;
 use muster_data::{DataHints, Objective};
 use muster_inference::ModelCard;
+use muster_models::families::cnn;
 use muster_models::{Family, InputKind};
-use muster_trainer::warning;
+use muster_trainer::{keys, warning};
 
 use crate::error::Error;
 use crate::images;
@@ -40,7 +41,7 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
     }
     if hints.num_features.is_none() {
         // Use the smallest image size that can be halved once per convolution.
-        let side = match draft.value("model.channels") {
+        let side = match draft.value(cnn::CHANNELS) {
             Some(Value::Integers(channels)) => 1 << channels.len().min(12),
             _ => 4,
         };
@@ -49,14 +50,14 @@ pub(crate) fn placeholders(draft: &JobDraft, hints: &DataHints) -> Vec<Override>
         } else {
             "[1]"
         };
-        placeholders.push(Override::inferred("data.shape", shape));
+        placeholders.push(Override::inferred(keys::data::SHAPE, shape));
     }
     let objective = objective::Candidates::of(draft).placeholder();
-    if draft.value("data.objective").is_none() {
+    if draft.value(keys::data::OBJECTIVE).is_none() {
         placeholders.push(objective::setting(objective));
     }
     if objective == Objective::Classification && hints.num_classes.is_none() {
-        placeholders.push(Override::inferred("data.num_classes", "2"));
+        placeholders.push(Override::inferred(keys::data::NUM_CLASSES, "2"));
     }
     placeholders
 }
@@ -69,27 +70,30 @@ fn input_kind(draft: &JobDraft) -> InputKind {
 /// Returns the local path of the job's data, after downloading a URL. The path is empty if the job
 /// has no `data.source`, which is reported later.
 pub(crate) fn local_source(draft: &JobDraft, base_dir: &Path) -> Result<PathBuf, Error> {
-    let Some(source) = draft.text("data.source").filter(|text| !text.is_empty()) else {
+    let Some(source) = draft
+        .text(keys::data::SOURCE)
+        .filter(|text| !text.is_empty())
+    else {
         return Ok(PathBuf::new());
     };
     local_data(&resolve_path(base_dir, source))
-        .map_err(|error| Error(format!("{}: {error}", draft.location("data.source"))))
+        .map_err(|error| Error(format!("{}: {error}", draft.location(keys::data::SOURCE))))
 }
 
 /// Detects the data format for a language model or a folder, if the job specifies none.
 pub(crate) fn format(draft: &JobDraft, source: &Path) -> Option<Override> {
-    if draft.value("data.format").is_none() && images::is_image_folder(source) {
+    if draft.value(keys::data::FORMAT).is_none() && images::is_image_folder(source) {
         let is_tokens = input_kind(draft) == InputKind::Tokens;
         let name = if is_tokens { "text" } else { "images" };
-        return Some(Override::inferred("data.format", name));
+        return Some(Override::inferred(keys::data::FORMAT, name));
     }
     let should_detect =
-        input_kind(draft) == InputKind::Tokens && draft.value("data.format").is_none();
-    draft.text("data.source").filter(|_| should_detect)?;
+        input_kind(draft) == InputKind::Tokens && draft.value(keys::data::FORMAT).is_none();
+    draft.text(keys::data::SOURCE).filter(|_| should_detect)?;
     // An unreadable file is reported later.
-    let format = format_of(source, draft.text("data.encoding"));
+    let format = format_of(source, draft.text(keys::data::ENCODING));
     let name = format.map_or("text", |format| format.name);
-    (name != "csv").then(|| Override::inferred("data.format", name))
+    (name != "csv").then(|| Override::inferred(keys::data::FORMAT, name))
 }
 
 /// Reads a job's data file and detects its contents.
@@ -99,7 +103,7 @@ pub(crate) fn inspect(
     hints: &DataHints,
     saved: Option<&ModelCard>,
 ) -> Result<DataInfo, Error> {
-    let location = draft.location("data.source");
+    let location = draft.location(keys::data::SOURCE);
     let file_error = |error: muster_data::DataError| {
         let reason = muster_cluster::error_chain(&error);
         Error(format!("{location}: {reason}"))
@@ -148,7 +152,7 @@ pub(crate) fn inspect(
     let mut settings = inferred.overrides;
     if let (Some(series), None) = (inspection.series, hints.window) {
         settings.push(Override::inferred(
-            "data.window",
+            keys::data::WINDOW,
             &series.window.to_string(),
         ));
         notices.push(format!(
@@ -191,17 +195,17 @@ fn overrides(
                 (None, Some(shape)) => shape.to_vec(),
                 (None, None) => shape(draft, inspection.num_features, saved)?,
             };
-            overrides.push(Override::inferred("data.shape", &format!("{shape:?}")));
+            overrides.push(Override::inferred(keys::data::SHAPE, &format!("{shape:?}")));
         }
         overrides.extend(num_outputs(draft, hints, inspection.num_classes)?);
     }
     // `data.reading` records how the file is parsed. If the job has hints (keys that guide the
     // inspection) or already has this key, set the key even if its value is empty. A resubmitted
     // job's file may have changed format.
-    let has_parse_settings = draft.value("data.reading").is_some();
+    let has_parse_settings = draft.value(keys::data::READING).is_some();
     if !inspection.parse_settings.is_empty() || has_hints(draft) || has_parse_settings {
         overrides.push(Override::inferred(
-            "data.reading",
+            keys::data::READING,
             &inspection.parse_settings,
         ));
     }
@@ -211,13 +215,15 @@ fn overrides(
 /// Returns the number of classes or targets for a job that does not specify it.
 fn num_outputs(draft: &JobDraft, hints: &DataHints, count: u32) -> Result<Option<Override>, Error> {
     let key = match hints.objectives.first().copied().unwrap_or_default() {
-        Objective::Classification => "data.num_classes",
-        Objective::Regression => "data.num_targets",
+        Objective::Classification => keys::data::NUM_CLASSES.path(),
+        Objective::Regression => keys::data::NUM_TARGETS.path(),
         Objective::Unsupervised => return Ok(None),
     };
     match draft.value(key) {
         None => Ok(Some(Override::inferred(key, &count.to_string()))),
-        Some(value) if key == "data.num_targets" && *value != Value::Integer(count.into()) => {
+        Some(value)
+            if key == keys::data::NUM_TARGETS.path() && *value != Value::Integer(count.into()) =>
+        {
             Err(Error(format!(
                 "{}: data.num_targets is {}, but the job selects {count}; list the target columns \
                  in data.targets, and remove data.num_targets",
@@ -243,8 +249,8 @@ fn shape(
     match (saved.filter(matches_model), input_kind(draft)) {
         (Some(card), _) => Ok(card.shape.clone()),
         (None, InputKind::Images) => image_shape(num_features).map(Vec::from).ok_or_else(|| {
-            let location = draft.location("data.shape");
-            let missing = draft.missing("data.shape", "shape = [1, 8, 16]");
+            let location = draft.location(keys::data::SHAPE);
+            let missing = draft.missing(keys::data::SHAPE.path(), "shape = [1, 8, 16]");
             Error(format!(
                 "{location}: {num_features} features do not form a square image, and {missing}"
             ))

@@ -3,17 +3,10 @@
 use std::collections::BTreeMap;
 
 use muster_cluster::job::key::Default as KeyDefault;
-use muster_cluster::job::{JobDraft, JobSpec, Override};
+use muster_cluster::job::{JobDraft, JobSpec, Key, Override, TypedKey};
+use muster_trainer::keys::{self, MAIN_KEYS};
 
 use crate::objective::family;
-
-/// The main hyperparameters. A job that leaves one unset keeps its best parameters.
-const MAIN_KEYS: [&str; 4] = [
-    "train.global_batch_size",
-    "train.logical_shards",
-    "optimizer.kind",
-    "optimizer.learning_rate",
-];
 
 /// Returns the family's defaults for the keys that the job leaves unset.
 pub(crate) fn for_family(draft: &JobDraft) -> Vec<Override> {
@@ -26,21 +19,25 @@ pub(crate) fn for_family(draft: &JobDraft) -> Vec<Override> {
             .map(|(_, value)| *value)
     };
     // A learning rate or a decay that was tuned for one algorithm does not suit another.
-    let has_other_kind = |section: &str| {
-        let key = format!("{section}.kind");
-        let schema = muster_models::schema().find(&key);
-        let general = schema.first().and_then(|key| match key.default {
+    let has_other_kind = |key: Key| {
+        let general = match key.default {
             KeyDefault::Value(text) => Some(text),
             _ => None,
-        });
-        let kind = default(&key).or(general).map(|kind| kind.trim_matches('"'));
-        draft.text(&key).is_some_and(|chosen| Some(chosen) != kind)
+        };
+        let kind = default(key.path)
+            .or(general)
+            .map(|kind| kind.trim_matches('"'));
+        draft
+            .text(key.path)
+            .is_some_and(|chosen| Some(chosen) != kind)
     };
+    let [steps, epochs] = [keys::built_in::STEPS, keys::built_in::EPOCHS].map(TypedKey::path);
     let applies = |key: &str| match key.split_once('.') {
-        Some(("train", "steps" | "epochs" | "patience")) => {
-            !is_set("train.steps") && !is_set("train.epochs")
+        Some(("optimizer", _)) => !has_other_kind(keys::optimizer::KIND.key),
+        Some(("schedule", _)) => !has_other_kind(keys::schedule::KIND.key),
+        _ if [steps, epochs, keys::train::PATIENCE.path()].contains(&key) => {
+            !is_set(steps) && !is_set(epochs)
         }
-        Some((section @ ("optimizer" | "schedule"), _)) => !has_other_kind(section),
         _ => true,
     };
     let mut settings = defaults.to_vec();
@@ -49,9 +46,9 @@ pub(crate) fn for_family(draft: &JobDraft) -> Vec<Override> {
         && MAIN_KEYS
             .into_iter()
             .all(|key| is_set(key) || default(key).is_some())
-        && default("train.best").is_none()
+        && default(keys::train::BEST.path()).is_none()
     {
-        settings.push(("train.best", "loss"));
+        settings.push((keys::train::BEST.path(), "loss"));
     }
     settings.retain(|(key, _)| !is_set(key) && applies(key));
     (settings.into_iter())
@@ -65,10 +62,10 @@ pub(crate) fn describe(spec: &JobSpec, is_unset: impl Fn(&str) -> bool) -> Optio
     let settings = spec.table().settings();
     // These keys guide the inspection, so they are not among the settings that affect results.
     let hints = [
-        "data.missing",
-        "data.parser_version",
-        "data.standardize",
-        "data.window",
+        keys::data::MISSING.path(),
+        keys::data::PARSER_VERSION.path(),
+        keys::data::STANDARDIZE.path(),
+        keys::data::WINDOW.path(),
     ];
     let hints = hints
         .into_iter()
@@ -78,7 +75,7 @@ pub(crate) fn describe(spec: &JobSpec, is_unset: impl Fn(&str) -> bool) -> Optio
         .map(|(key, entry)| (key, entry.text.as_str()));
     let defaults: BTreeMap<&str, &str> = entries
         .chain(hints)
-        .filter(|(key, _)| is_unset(key) && *key != "data.digest")
+        .filter(|(key, _)| is_unset(key) && *key != keys::built_in::DATA_DIGEST)
         .collect();
     let line = |section: &str| {
         let defaults = defaults.iter().filter_map(|(key, text)| {
@@ -92,10 +89,11 @@ pub(crate) fn describe(spec: &JobSpec, is_unset: impl Fn(&str) -> bool) -> Optio
         .into_iter()
         .filter_map(line)
         .collect();
-    let mut notable =
-        MAIN_KEYS
-            .into_iter()
-            .chain(["train.epochs", "train.steps", "data.standardize"]);
+    let mut notable = MAIN_KEYS.into_iter().chain([
+        keys::built_in::EPOCHS.path(),
+        keys::built_in::STEPS.path(),
+        keys::data::STANDARDIZE.path(),
+    ]);
     notable
         .any(|key| defaults.contains_key(key))
         .then(|| format!("using these defaults:{lines}"))

@@ -9,6 +9,7 @@ use muster_cluster::ids::JobName;
 use muster_cluster::job::JobSpec;
 use muster_proto::v1;
 use muster_trainer::checkpoint::{self, CheckpointError, Description};
+use muster_trainer::keys;
 
 /// Returns the newest complete checkpoint of a job in `folder`, together with its predecessors.
 /// Those of `owner` come first, and another user's are returned only if there are none.
@@ -73,7 +74,10 @@ pub(crate) fn stored_readings(
     let readings = RefCell::new(BTreeSet::new());
     // Accepting a damaged checkpoint of another job would be an error.
     let notice = |description: &Description| {
-        let reading = description.settings.get("data.reading").unwrap_or_default();
+        let reading = description
+            .settings
+            .get(keys::data::READING)
+            .unwrap_or_default();
         readings.borrow_mut().insert(reading.to_owned());
         false
     };

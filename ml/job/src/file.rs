@@ -3,7 +3,8 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use muster_cluster::job::{JobDraft, Override};
+use muster_cluster::job::{JobDraft, Override, TypedKey};
+use muster_trainer::keys;
 
 use crate::error::Error;
 use crate::kind::Kind;
@@ -69,7 +70,8 @@ impl JobFile {
 
     /// Removes the keys of `[queue]` except `time_limit`, for a job that has a cluster to itself.
     pub fn ignore_queue(&mut self) {
-        (self.draft).remove_keys(|key| key.starts_with("queue.") && key != "queue.time_limit");
+        (self.draft)
+            .remove_keys(|key| key.starts_with("queue.") && key != keys::queue::TIME_LIMIT.path());
     }
 
     pub(crate) fn merge(&mut self, overrides: &[Override]) -> Result<(), Error> {
@@ -77,7 +79,7 @@ impl JobFile {
     }
 
     /// Overrides keys with numbers, as `--set` does.
-    pub(crate) fn set_numbers(&mut self, numbers: [(&str, u32); 2]) -> Result<(), Error> {
+    pub(crate) fn set_numbers(&mut self, numbers: [(TypedKey<u32>, u32); 2]) -> Result<(), Error> {
         let [a, b] = numbers.map(|(key, number)| Override::parse(&format!("{key}={number}")));
         self.merge(&[a?, b?])
     }

@@ -4,10 +4,11 @@ use std::path::Path;
 
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Override};
-use muster_data::formats::images::ImagePreprocessing;
+use muster_data::formats::images::{CROP, ImagePreprocessing};
 use muster_data::inspection::Inspection;
 use muster_data::{DataError, DataHints};
 use muster_inference::ModelCard;
+use muster_trainer::keys;
 
 use crate::error::Error;
 
@@ -36,28 +37,28 @@ pub(crate) fn shape(draft: &JobDraft, inspection: &Inspection) -> Result<Option<
             .expect("inspection chooses a valid shape")
             .shape;
     let side = height.min(width);
-    if let Some(Value::Integer(crop)) = draft.value("data.crop")
+    if let Some(Value::Integer(crop)) = draft.value(CROP)
         && *crop >= side as i64
     {
         return Err(Error(format!(
             "{}: data.crop = {crop} can shift an image of {width}x{height} pixels out of view; it \
              is the padding, not the size of the crop: try crop = {}",
-            draft.location("data.crop"),
+            draft.location(CROP),
             side / 8
         )));
     }
-    let is_unset = draft.value("data.shape").is_none();
-    Ok(is_unset.then(|| Override::inferred("data.shape", &format!("{shape:?}"))))
+    let is_unset = draft.value(keys::data::SHAPE).is_none();
+    Ok(is_unset.then(|| Override::inferred(keys::data::SHAPE, &format!("{shape:?}"))))
 }
 
 /// Adjusts the keys that a fine-tuning job inherits, if the job or the saved model reads images.
 /// New images are converted to the model's shape. Preprocessing of another format does not apply.
-pub(crate) fn adjust_inherited_keys(source: &Path, card: &ModelCard, keys: &mut Vec<String>) {
+pub(crate) fn adjust_inherited_keys(source: &Path, card: &ModelCard, paths: &mut Vec<&str>) {
     let is_folder = is_image_folder(source);
     if is_folder != card.images.is_some() {
-        keys.retain(|key| !key.starts_with("data.") || key == "data.holdout");
+        paths.retain(|path| !path.starts_with("data.") || *path == keys::data::HOLDOUT.path());
     }
     if is_folder && matches!(card.shape[..], [1 | 3, _, _]) {
-        keys.push("data.shape".to_owned());
+        paths.push(keys::data::SHAPE.path());
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use muster_cluster::command::{ResolveJob, Submission};
+use muster_cluster::job::keys::train::SKIP_STEPS;
 use muster_cluster::job::{self, JobDraft, JobSpec, Override, Schema, Table};
 use muster_program::jobs as programs;
 
@@ -136,12 +137,11 @@ fn with_earlier_skips(
     spec: &JobSpec,
     existing: Option<&JobSpec>,
 ) -> Result<Option<Submission>, job::Error> {
-    const KEY: &str = "train.skip_steps";
     let earlier = earlier_table(submission, spec, existing).filter(|_| !spec.is_script());
-    let Some(Ok(mut ranges)) = earlier.map(|it| it.strings(KEY)) else {
+    let Some(Ok(mut ranges)) = earlier.map(|it| it.strings(SKIP_STEPS)) else {
         return Ok(None);
     };
-    let mut added = spec.table().strings(KEY).unwrap_or_default();
+    let mut added = spec.table().strings(SKIP_STEPS).unwrap_or_default();
     added.retain(|range| !ranges.contains(range));
     ranges.extend(added);
     let schema = if spec.is_program() {
@@ -149,7 +149,7 @@ fn with_earlier_skips(
     } else {
         Kind::Model.schema()
     };
-    let overrides = [Override::parse(&format!("{KEY}={ranges:?}"))?];
+    let overrides = [Override::parse(&format!("{SKIP_STEPS}={ranges:?}"))?];
     let draft = JobDraft::parse(
         schema,
         &submission.draft,

@@ -51,7 +51,7 @@ pub use error::Error;
 pub use file::{JobFile, read_text};
 pub use inputs::{InputFiles, cache_checkpoint, local_data};
 pub use kind::resolver;
-pub use muster_trainer::{WarningKind, checkpoint, warning};
+pub use muster_trainer::{WarningKind, checkpoint, keys, warning};
 pub use prepared::PreparedJob;
 pub use saved_model::{ModelLocation, model_at_path};
 pub use shape::{image_shape, pixel_layout};

@@ -13,7 +13,7 @@ use muster_data::formats::csv::{self, ParserVersion};
 use muster_data::inspection::{Inspection, Role, find_cached};
 use muster_data::{DataHints, Objective, quoted_list};
 use muster_models::{FAMILIES, Family};
-use muster_trainer::warning;
+use muster_trainer::{keys, warning};
 
 use crate::error::Error;
 use crate::shape::pixel_layout;
@@ -34,7 +34,7 @@ pub(crate) struct Inferred {
 /// Returns the job's family. An unknown family is reported elsewhere.
 pub(crate) fn family(draft: &JobDraft) -> Option<&'static dyn Family> {
     let mut families = FAMILIES.iter().copied();
-    families.find(|family| Some(family.name()) == draft.text("model.family"))
+    families.find(|family| Some(family.name()) == draft.text(keys::model::FAMILY))
 }
 
 /// The objectives that a job can have, as far as is known before its data is read.
@@ -48,7 +48,7 @@ impl<'a> Candidates<'a> {
     /// Narrows the objective down: to `data.objective` if it is set, and otherwise to those that
     /// both the family and the other data keys allow.
     pub(crate) fn of(draft: &'a JobDraft) -> Self {
-        let objectives = if let Some(name) = draft.text("data.objective") {
+        let objectives = if let Some(name) = draft.text(keys::data::OBJECTIVE) {
             // An unknown objective is reported elsewhere.
             vec![Objective::named(name).unwrap_or_default()]
         } else {
@@ -74,7 +74,7 @@ impl<'a> Candidates<'a> {
         let [objective] = self.objectives[..] else {
             return None;
         };
-        let is_set = self.draft.value("data.objective").is_some();
+        let is_set = self.draft.value(keys::data::OBJECTIVE).is_some();
         let is_default = objective == Objective::Classification
             && required_by_data_keys(self.draft) != Some(Objective::Regression);
         (!is_set && !is_default).then(|| setting(objective))
@@ -83,8 +83,8 @@ impl<'a> Candidates<'a> {
     /// Returns a stand-in with which the job's other keys can be validated before the data decides:
     /// the first candidate that allows the job's `train.best` and `data.holdout`.
     pub(crate) fn placeholder(&self) -> Objective {
-        let best_metric = self.draft.text("train.best");
-        let holdout = self.draft.value("data.holdout");
+        let best_metric = self.draft.text(keys::train::BEST);
+        let holdout = self.draft.value(keys::data::HOLDOUT);
         let has_validation_set = ![Value::Integer(0), Value::Number(0.0)]
             .iter()
             .any(|zero| holdout == Some(zero));
@@ -106,21 +106,21 @@ fn required_by_data_keys(draft: &JobDraft) -> Option<Objective> {
             .is_some_and(|value| *value != Value::Integer(0))
     };
     let regression_keys = [
-        "data.targets",
-        "data.num_targets",
-        "data.window",
-        "data.horizon",
+        keys::data::TARGETS.path(),
+        keys::data::NUM_TARGETS.path(),
+        keys::data::WINDOW.path(),
+        keys::data::HORIZON.path(),
     ];
     if regression_keys.into_iter().any(is_set) {
         Some(Objective::Regression)
     } else {
-        is_set("data.num_classes").then_some(Objective::Classification)
+        is_set(keys::data::NUM_CLASSES.path()).then_some(Objective::Classification)
     }
 }
 
 /// Returns the override that sets `data.objective`.
 pub(crate) fn setting(objective: Objective) -> Override {
-    Override::inferred("data.objective", objective.name())
+    Override::inferred(keys::data::OBJECTIVE, objective.name())
 }
 
 /// Infers the objective and the preprocessing of a table. The result depends only on the job and the
@@ -156,23 +156,23 @@ pub(crate) fn infer(
             inferred.overrides.push(Override::inferred(key, value));
         }
     };
-    set("data.objective", survey.objective.name());
+    set(keys::data::OBJECTIVE.path(), survey.objective.name());
     set(
-        "data.parser_version",
+        keys::data::PARSER_VERSION.path(),
         &(ParserVersion::INFERRED as u8).to_string(),
     );
-    if is_unset("data.standardize") && is_unset("data.scale") {
+    if is_unset(keys::data::STANDARDIZE.path()) && is_unset(keys::data::SCALE.path()) {
         match pixel_layout(&survey) {
             Some((shape, brightest)) => {
-                set("data.scale", &brightest.to_string());
+                set(keys::data::SCALE.path(), &brightest.to_string());
                 inferred.image_shape = Some(shape);
             }
-            None => set("data.standardize", "true"),
+            None => set(keys::data::STANDARDIZE.path(), "true"),
         }
     }
     let incomplete = incomplete_features(&survey);
-    if is_unset("data.missing") && !incomplete.is_empty() {
-        set("data.missing", "mean");
+    if is_unset(keys::data::MISSING.path()) && !incomplete.is_empty() {
+        set(keys::data::MISSING.path(), "mean");
         inferred.notices.push(warning!(
             Unknowable,
             "missing values in {} are replaced by the column's mean; set data.missing to \

@@ -7,9 +7,8 @@ use muster_cluster::job::{JobDraft, Table};
 use muster_data::DataHints;
 use muster_data::formats::csv::ParserVersion;
 use muster_inference::ModelCard;
+use muster_trainer::keys::data::PARSER_VERSION;
 use muster_trainer::warning;
-
-pub(crate) const KEY: &str = "data.parser_version";
 
 /// The version that a new job gets.
 pub(crate) const CURRENT: u8 = ParserVersion::LATEST as u8;
@@ -37,7 +36,7 @@ impl Parser {
                 card.inputs.is_some()
             }
         };
-        if hints.format.is_tokens() || written.value(KEY).is_some() {
+        if hints.format.is_tokens() || written.value(PARSER_VERSION).is_some() {
             Self::Fixed
         } else if saved.is_some_and(has_same_format) {
             Self::Inherited
@@ -52,14 +51,14 @@ impl Parser {
         match self {
             Self::Inherited if version < CURRENT => Some(format!(
                 "note: the data is read with parser version {version}, like that of the model in \
-                 model.from; for the later corrections, set {KEY} = {CURRENT}"
+                 model.from; for the later corrections, set {PARSER_VERSION} = {CURRENT}"
             )),
-            Self::Fixed if table.get(KEY).is_some() && version < OLDEST_RECOMMENDED => {
+            Self::Fixed if table.get(PARSER_VERSION).is_some() && version < OLDEST_RECOMMENDED => {
                 Some(warning!(
                     Accepted,
-                    "{KEY} = {version} misreads some data, and is meant only for continuing a job \
-                     or a model that has it; otherwise set it to {CURRENT}, and pass --fresh if \
-                     the job has started"
+                    "{PARSER_VERSION} = {version} misreads some data, and is meant only for \
+                     continuing a job or a model that has it; otherwise set it to {CURRENT}, and \
+                     pass --fresh if the job has started"
                 ))
             }
             _ => None,
@@ -69,7 +68,7 @@ impl Parser {
 
 /// Returns the version of a job with these settings.
 pub(crate) fn version(table: &Table) -> u8 {
-    let version = table.value(KEY);
+    let version = table.value(PARSER_VERSION);
     version.unwrap_or(ParserVersion::default() as u8)
 }
 

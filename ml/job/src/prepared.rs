@@ -6,6 +6,7 @@ use muster_cluster::job::queue::QueueSpec;
 use muster_cluster::job::{JobSpec, Override};
 use muster_proto::v1;
 use muster_trainer::checkpoint::{Description, is_bucket};
+use muster_trainer::keys;
 
 use crate::container_image;
 use crate::discover::resumable_checkpoints;
@@ -63,7 +64,7 @@ impl PreparedJob {
     pub fn limit_processes(&mut self, processes: u32) -> Result<(), Error> {
         let ranks = self.spec.workers.max.min(processes);
         let spares = self.spec.workers.spares.min(processes - ranks);
-        (self.file).set_numbers([("workers.max", ranks), ("workers.spares", spares)])?;
+        (self.file).set_numbers([(keys::workers::MAX, ranks), (keys::workers::SPARES, spares)])?;
         self.resolve()
     }
 

@@ -13,6 +13,7 @@ use muster_data::spec::hint_values;
 use muster_data::{Objective, stored_encoding};
 use muster_models::Family;
 use muster_trainer::checkpoint::Description;
+use muster_trainer::keys;
 
 use crate::checked::CheckedJob;
 use crate::data::DataInfo;
@@ -25,15 +26,13 @@ use crate::prepared::PreparedJob;
 
 /// The keys that every job may leave to its data file.
 const DETECTED_KEYS: [&str; 6] = [
-    "data.objective",
-    "data.shape",
-    "data.num_classes",
-    "data.num_targets",
-    "data.reading",
-    parser::KEY,
+    keys::data::OBJECTIVE.path(),
+    keys::data::SHAPE.path(),
+    keys::data::NUM_CLASSES.path(),
+    keys::data::NUM_TARGETS.path(),
+    keys::data::READING.path(),
+    keys::data::PARSER_VERSION.path(),
 ];
-
-const ENCODING_KEY: &str = "data.encoding";
 
 impl CheckedJob {
     /// Whether the job's samples depend on the release that started it. Unless such a job starts
@@ -49,8 +48,8 @@ impl CheckedJob {
     pub fn has_default_encoding(&self) -> bool {
         let draft = &self.file.draft;
         self.file.kind == Kind::Model
-            && matches!(draft.text("data.format"), None | Some("csv" | "text"))
-            && draft.value(ENCODING_KEY).is_none()
+            && matches!(draft.text(keys::data::FORMAT), None | Some("csv" | "text"))
+            && draft.value(keys::data::ENCODING).is_none()
     }
 
     /// Prepares the job with the data settings of the stored job that it continues. Returns `None`
@@ -58,7 +57,8 @@ impl CheckedJob {
     #[must_use]
     pub fn resume_job(&self, stored: &Table) -> Option<PreparedJob> {
         self.resume_with_parser(stored).or_else(|| {
-            let named = self.with_encoding_of(stored.get("data.reading").unwrap_or_default())?;
+            let named =
+                self.with_encoding_of(stored.get(keys::data::READING).unwrap_or_default())?;
             let job = (named.resume_with_parser(stored)).or_else(|| named.prepare().ok())?;
             has_same_samples(stored, &job).then(|| with_encoding_note(job))
         })
@@ -67,13 +67,13 @@ impl CheckedJob {
     /// Returns this job with the encoding of a stored `data.reading`, if it cannot do without.
     fn with_encoding_of(&self, reading: &str) -> Option<Self> {
         // A text without a recorded encoding may have invalid bytes, which are tokens.
-        let is_text = self.file.draft.text("data.format") == Some("text");
+        let is_text = self.file.draft.text(keys::data::FORMAT) == Some("text");
         let label = stored_encoding(reading).or_else(|| is_text.then(|| "utf-8".to_owned()))?;
         if !self.has_default_encoding() || self.clone().prepare().is_ok() {
             return None;
         }
         let mut job = self.clone();
-        let setting = Override::inferred(ENCODING_KEY, &label);
+        let setting = Override::inferred(keys::data::ENCODING, &label);
         job.file.merge(&[setting]).ok()?;
         Some(job)
     }
@@ -154,12 +154,20 @@ impl CheckedJob {
         let family = objective::family(draft);
         let infers_preprocessing = family.is_some_and(Family::scales_inputs_by_default)
             || Objective::from_table(stored).is_ok_and(|it| it != Objective::Classification);
-        let is_inferred = |key: &str, text: &str| match (key, text) {
-            ("data.standardize", "true") | ("data.missing", "mean") | ("data.scale", _) => {
+        let is_inferred = |key: &str, text: &str| {
+            let is_preprocessing = key == keys::data::SCALE.path()
+                || [
+                    (keys::data::STANDARDIZE.path(), "true"),
+                    (keys::data::MISSING.path(), "mean"),
+                ]
+                .contains(&(key, text));
+            if is_preprocessing {
                 infers_preprocessing
+            } else if key == keys::data::WINDOW.path() {
+                family.is_some_and(Family::is_recurrent)
+            } else {
+                DETECTED_KEYS.contains(&key)
             }
-            ("data.window", _) => family.is_some_and(Family::is_recurrent),
-            _ => DETECTED_KEYS.contains(&key),
         };
         let overrides: Vec<Override> = (stored.iter())
             .filter(|(key, entry)| draft.value(key).is_none() && is_inferred(key, &entry.text))
@@ -173,7 +181,7 @@ impl CheckedJob {
             overrides: Vec::new(),
             notices: Vec::new(),
         };
-        if stored.get("data.digest") != Some(info.digest.as_str()) {
+        if stored.get(keys::built_in::DATA_DIGEST) != Some(info.digest.as_str()) {
             return Err(Error("the data file has changed".to_owned()));
         }
         self.complete(file, info)
@@ -188,10 +196,14 @@ fn has_same_samples(stored: &Table, job: &PreparedJob) -> bool {
 
 fn with_encoding_note(mut job: PreparedJob) -> PreparedJob {
     job.notices.push(format!(
-        "note: job {} keeps the encoding that it started with; to confirm it, set {ENCODING_KEY} = \
+        "note: job {} keeps the encoding that it started with; to confirm it, set {} = \
          {:?}",
         job.spec.name,
-        job.spec.table().get(ENCODING_KEY).unwrap_or_default()
+        keys::data::ENCODING,
+        job.spec
+            .table()
+            .get(keys::data::ENCODING)
+            .unwrap_or_default()
     ));
     job
 }

@@ -4,12 +4,14 @@
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::draft::{Value, resolve_path};
-use muster_cluster::job::{JobDraft, Override};
+use muster_cluster::job::{JobDraft, Override, TypedKey};
 use muster_data::Objective;
 use muster_data::formats::csv::InferenceRows;
 use muster_inference::{ModelCard, ParameterChoice, SavedModel};
 use muster_models::FAMILIES;
+use muster_models::families::gpt;
 use muster_trainer::inputs::local_model;
+use muster_trainer::keys;
 
 use crate::error::Error;
 use crate::objective;
@@ -49,19 +51,19 @@ pub fn model_at_path(_name: &str, path: &Path) -> Result<ModelLocation, String> 
 /// The inherited `data` keys, which define preprocessing and the validation split. The shape and
 /// classes come from the new data.
 const INHERITED_DATA_KEYS: [&str; 13] = [
-    "format",
-    "vocabulary",
-    "columns",
-    "missing",
-    "types",
-    "keep",
-    "unlabelled",
-    "gaps",
-    "linear_path",
-    "standardize",
-    "parser_version",
-    "scale",
-    "holdout",
+    keys::data::FORMAT.path(),
+    keys::data::VOCABULARY.path(),
+    keys::data::COLUMNS.path(),
+    keys::data::MISSING.path(),
+    keys::data::TYPES.path(),
+    keys::data::KEEP.path(),
+    keys::data::UNLABELLED.path(),
+    keys::data::GAPS.path(),
+    keys::data::LINEAR_PATH.path(),
+    keys::data::STANDARDIZE.path(),
+    keys::data::PARSER_VERSION.path(),
+    keys::data::SCALE.path(),
+    keys::data::HOLDOUT.path(),
 ];
 
 /// Adds the inherited settings to `overrides`, and returns the saved model's card. `source` is the
@@ -73,10 +75,11 @@ pub(crate) fn inherit(
     locate: impl FnOnce(&str, &Path) -> Result<ModelLocation, String>,
     overrides: &mut Vec<Override>,
 ) -> Result<Option<ModelCard>, Error> {
-    let Some(from) = draft.text("model.from") else {
+    let Some(from) = draft.text(keys::model::FROM) else {
         return Ok(None);
     };
-    let invalid = |reason: String| Error(format!("{}: {reason}", draft.location("model.from")));
+    let invalid =
+        |reason: String| Error(format!("{}: {reason}", draft.location(keys::model::FROM)));
     if from == draft.name() {
         return Err(invalid(format!(
             "job {from:?} cannot start from itself; give this one another name"
@@ -99,15 +102,18 @@ pub(crate) fn inherit(
         )));
     }
     overrides.push(Override::inherited(
-        "model.from",
+        keys::model::FROM,
         &location.path.display().to_string(),
     ));
-    overrides.push(Override::inherited("model.from_digest", &saved.digest()));
+    overrides.push(Override::inherited(
+        keys::built_in::MODEL_DIGEST,
+        &saved.digest(),
+    ));
     let Some(card) = saved.card else {
         return Ok(None);
     };
     if let Some(family) = draft
-        .text("model.family")
+        .text(keys::model::FAMILY)
         .filter(|family| *family != card.family)
     {
         return Err(invalid(format!(
@@ -118,8 +124,8 @@ pub(crate) fn inherit(
     }
     // A different number of heads would not show up as a tensor shape mismatch.
     if let Some((heads, saved)) = draft
-        .value("model.heads")
-        .zip(card.settings.get("model.heads"))
+        .value(gpt::HEADS)
+        .zip(card.settings.get(gpt::HEADS.path()))
         && heads.describe() != *saved
     {
         return Err(invalid(format!(
@@ -144,37 +150,37 @@ fn inherit_settings(
         .iter()
         .filter(|family| family.name() == card.family)
         .flat_map(|family| family.options());
-    let model_keys = options
-        .map(|key| key.name)
-        .chain(["family"])
-        .map(|name| format!("model.{name}"));
-    let mut keys: Vec<String> = model_keys
-        .chain(INHERITED_DATA_KEYS.map(|name| format!("data.{name}")))
+    let mut paths: Vec<&str> = options
+        .map(|key| key.path)
+        .chain([keys::model::FAMILY.path()])
+        .chain(INHERITED_DATA_KEYS)
         .collect();
     let keeps_objective = keeps_objective(draft, saved_objective);
     if keeps_objective {
         // A classifier's card may not record its objective.
-        if draft.value("data.objective").is_none() {
+        if draft.value(keys::data::OBJECTIVE).is_none() {
             overrides.push(Override::inherited(
-                "data.objective",
+                keys::data::OBJECTIVE,
                 saved_objective.name(),
             ));
         }
-        if draft.value("data.window") != Some(&Value::Integer(0)) {
-            keys.extend(["data.window", "data.horizon", "data.season"].map(str::to_owned));
+        if draft.value(keys::data::WINDOW) != Some(&Value::Integer(0)) {
+            paths.extend(
+                [keys::data::WINDOW, keys::data::HORIZON, keys::data::SEASON].map(TypedKey::path),
+            );
         }
     }
     let selects_label = draft
-        .value("data.label")
-        .or(draft.value("data.targets"))
+        .value(keys::data::LABEL)
+        .or(draft.value(keys::data::TARGETS))
         .is_some();
     // A label that unsupervised learning left out is still the label.
     if !selects_label && has_label(draft, source, card) {
-        keys.push("data.label".to_owned());
-        keys.extend(keeps_objective.then(|| "data.targets".to_owned()));
+        paths.push(keys::data::LABEL.path());
+        paths.extend(keeps_objective.then_some(keys::data::TARGETS.path()));
     }
-    crate::images::adjust_inherited_keys(source, card, &mut keys);
-    let unset = keys.iter().filter(|key| draft.value(key).is_none());
+    crate::images::adjust_inherited_keys(source, card, &mut paths);
+    let unset = paths.into_iter().filter(|key| draft.value(key).is_none());
     overrides
         .extend(unset.filter_map(|key| Some(Override::inherited(key, card.settings.get(key)?))));
 }
@@ -185,7 +191,7 @@ fn keeps_objective(draft: &JobDraft, saved: Objective) -> bool {
     let candidates = objective::Candidates::of(draft).into_vec();
     let adds_labels = saved == Objective::Unsupervised
         && candidates.len() > 1
-        && draft.value("data.label").is_some();
+        && draft.value(keys::data::LABEL).is_some();
     candidates.contains(&saved) && !adds_labels
 }
 
@@ -194,6 +200,6 @@ fn has_label(draft: &JobDraft, source: &Path, card: &ModelCard) -> bool {
     let Some(mut inputs) = card.inputs.clone() else {
         return false;
     };
-    inputs.requested_encoding = draft.text("data.encoding").map(str::to_owned);
+    inputs.requested_encoding = draft.text(keys::data::ENCODING).map(str::to_owned);
     InferenceRows::open(source, &inputs, &[]).is_ok_and(|rows| rows.has_label_columns())
 }

@@ -172,3 +172,14 @@ fn conflicting_keys_are_rejected_by_name() {
         assert!(problem.contains(expected), "{problem}");
     }
 }
+
+#[test]
+fn every_key_is_declared_with_the_path_of_its_section() {
+    for schema in [muster_models::schema(), muster_program::jobs::schema()] {
+        for path in schema.paths() {
+            for key in schema.find(&path) {
+                assert_eq!(key.path, path);
+            }
+        }
+    }
+}

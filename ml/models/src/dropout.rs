@@ -2,13 +2,7 @@
 //! and the position in the model, so other random draws cannot affect it.
 
 use muster_tensor::{Device, Tensor, Var};
-use muster_trainer::job::Key;
 use muster_trainer::rng::ShardRng;
-
-/// The `model.dropout` key, shared by the families that support dropout.
-pub(crate) const DROPOUT: Key = Key::fraction("dropout", "0.0")
-    .default_to_example()
-    .about("Dropout probability, applied to activations during training.");
 
 /// The dropout mode of a forward pass.
 #[derive(Clone, Copy, Debug)]

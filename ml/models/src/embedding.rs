@@ -5,7 +5,7 @@ mod layer;
 
 use muster_trainer::data::{IdFeature, MAX_ONE_HOT_CATEGORIES, id_features};
 use muster_trainer::job::{Table, TableError};
-use muster_trainer::{Batch, Dataset, LearnerError};
+use muster_trainer::{Batch, Dataset, LearnerError, keys};
 
 pub(crate) use self::layer::Embeddings;
 use crate::family::{ConfigError, Family, InitialValues, ModelSize, SampleShape};
@@ -19,7 +19,7 @@ const NAME: &str = "embedding";
 
 /// Returns the features of a job's samples that hold ids.
 pub(crate) fn features(options: &Table) -> Vec<IdFeature> {
-    id_features(options.get("data.reading").unwrap_or_default())
+    id_features(options.get(keys::data::READING).unwrap_or_default())
 }
 
 /// Returns the names of the table and of the counts for the id feature with this 0-based index.
@@ -61,12 +61,12 @@ pub(crate) fn check(
             last.num_ids,
             family.name()
         );
-        return Err(ConfigError::new("model.family", message));
+        return Err(ConfigError::new(keys::model::FAMILY, message));
     }
     let is_ascending = features.is_sorted_by(|a, b| a.position < b.position);
     if !is_ascending || last.position >= samples.num_features() {
         let message = "data.reading has ids that do not fit data.shape; remove both keys";
-        return Err(ConfigError::new("data.reading", message.to_owned()));
+        return Err(ConfigError::new(keys::data::READING, message.to_owned()));
     }
     Ok(())
 }

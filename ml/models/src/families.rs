@@ -4,9 +4,9 @@
 
 mod autoencoder;
 mod bayesian;
-mod cnn;
+pub mod cnn;
 mod dbn;
-mod gpt;
+pub mod gpt;
 mod gru;
 mod hopfield;
 mod lstm;
@@ -14,10 +14,11 @@ mod mlp;
 mod rbf;
 mod resnet;
 mod rnn;
-mod som;
+pub mod som;
 
-use muster_trainer::job::{Affects, Error, Kind, Table, TableError};
-use muster_trainer::job::{Alternative, Choice, JobDraft, Key, Override, Schema, Section};
+use muster_trainer::job::{Alternative, Choice, JobDraft, Override, Schema, Section};
+use muster_trainer::job::{Error, Table, TableError};
+use muster_trainer::keys;
 
 pub use crate::family::{
     ComputeOptions, ConfigError, DataInitializer, Decoder, Family, InitialValues, InputKind,
@@ -41,34 +42,22 @@ pub static FAMILIES: &[&dyn Family] = &[
     &som::Family,
 ];
 
-/// The `[model]` keys shared by all families, which configure fine-tuning.
-const COMMON_KEYS: [Key; 4] = [
-    Key::of("from", Kind::Path, "\"model.safetensors\"")
-        .optional()
-        .affects(Affects::Nothing)
-        .about("Pretrained weights for fine-tuning: a Muster or PyTorch file or URL, or a job."),
-    Key::of("rename", Kind::TextList, "[\"0=fc1\", \"2=fc2\"]")
-        .optional()
-        .about("Layers of the pretrained model to rename, as \"old=new\" pairs."),
-    Key::of("freeze", Kind::TextList, "[\"conv1\"]")
-        .optional()
-        .about("Layers to freeze during fine-tuning; their parameters are not updated."),
-    Key::of("from_digest", Kind::Text, "\"\"")
-        .optional()
-        .about("Hash of the pretrained weights. Muster sets this key; do not set it yourself."),
-];
-
 /// Returns the family selected by `model.family`.
 ///
 /// # Errors
 /// Returns an error if the key is missing or this build has no family with that name.
 pub fn family_of(table: &Table) -> Result<&'static dyn Family, TableError> {
-    let name = table.text("model.family")?;
+    let name = table.text(keys::model::FAMILY)?;
     let family = FAMILIES
         .iter()
         .copied()
         .find(|family| family.name() == name);
-    family.ok_or_else(|| table.unknown("model.family", "a model family supported by this build"))
+    family.ok_or_else(|| {
+        table.unknown(
+            keys::model::FAMILY,
+            "a model family supported by this build",
+        )
+    })
 }
 
 /// Returns the schema of the `[model]` section of a job file.
@@ -80,10 +69,9 @@ pub fn section() -> Section {
     };
     Section {
         name: "model",
-        keys: COMMON_KEYS.to_vec(),
+        keys: keys::model::FINE_TUNING_KEYS.to_vec(),
         choice: Some(Choice {
-            key: Key::choice("family", "model family", &[], "\"cnn\"")
-                .about("The model architecture."),
+            key: keys::model::FAMILY.key,
             alternatives: FAMILIES.iter().map(alternative).collect(),
         }),
     }
@@ -98,7 +86,7 @@ pub fn options(family: &str, settings: &[&str]) -> Result<Table, Error> {
     let schema = Schema {
         sections: vec![muster_trainer::job::spec::top_level(), section()],
     };
-    let family = format!("family={family}");
+    let family = format!("{}={family}", keys::model::FAMILY.key.name);
     let settings = std::iter::once(family.as_str()).chain(settings.iter().copied());
     let overrides: Result<Vec<_>, _> = settings
         .map(|setting| Override::parse(&format!("model.{setting}")))

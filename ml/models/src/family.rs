@@ -3,11 +3,11 @@
 use std::fmt;
 
 use muster_tensor::Device;
-use muster_trainer::job::{Key, Table, TableError};
+use muster_trainer::job::{Key, Table, TableError, TypedKey};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::recipe::{Precision, Recompute};
 use muster_trainer::sequential::Parameters;
-use muster_trainer::{Dataset, Entry, Learner, Objective};
+use muster_trainer::{Dataset, Entry, Learner, Objective, keys};
 
 use crate::output::Output;
 use crate::test_case::TestCase;
@@ -42,7 +42,7 @@ pub trait Family: fmt::Debug + Sync {
     }
 
     /// Returns `(key, value)` pairs that replace the general defaults for this family, such as
-    /// `("optimizer.learning_rate", "0.01")`. Values are written as on the command line.
+    /// `(LEARNING_RATE.path(), "0.01")`. Values are written as on the command line.
     fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
         &[]
     }
@@ -150,12 +150,6 @@ pub type InitialValues = Vec<(String, Vec<f32>)>;
 /// The objectives of a family whose output layer can hold either logits or predicted values.
 pub(crate) const SUPERVISED: &[Objective] = &[Objective::Classification, Objective::Regression];
 
-/// Returns the layer widths in `model.hidden`.
-pub(crate) fn widths(options: &Table) -> Result<Vec<usize>, TableError> {
-    let hidden = options.list("model.hidden")?;
-    Ok(hidden.into_iter().map(|size| size as usize).collect())
-}
-
 /// A language model that caches the tokens it has processed, for text generation.
 pub trait Decoder {
     /// Appends `tokens` and returns the logits for the next token.
@@ -228,7 +222,7 @@ impl SampleShape {
                 "[3, 32, 32]"
             };
             ConfigError::new(
-                "data.shape",
+                keys::data::SHAPE,
                 format!(
                     "shape = {shape:?} is not an image shape; a {family:?} expects \
                      [channels, height, width], e.g. shape = {example}"
@@ -313,14 +307,17 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
-    pub(crate) fn new(key: &'static str, message: String) -> Self {
-        Self { key, message }
+    pub(crate) fn new<T>(key: TypedKey<T>, message: String) -> Self {
+        Self {
+            key: key.path(),
+            message,
+        }
     }
 }
 
 impl From<TableError> for ConfigError {
     fn from(error: TableError) -> Self {
-        Self::new("model.family", error.to_string())
+        Self::new(keys::model::FAMILY, error.to_string())
     }
 }
 

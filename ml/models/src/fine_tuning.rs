@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 
 use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use muster_trainer::data::quoted_list;
-use muster_trainer::job::{Resolved, Table, TableError};
+use muster_trainer::job::{Resolved, Table, TableError, TypedKey};
 use muster_trainer::recipe::Recipe;
 use muster_trainer::sequential::SequentialModel;
-use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite, Objective};
+use muster_trainer::{Dataset, Device, Learner, LearnerError, NotFinite, Objective, keys};
 
 use self::frozen::FineTuningLearner;
 use crate::families::family_of;
@@ -22,25 +22,29 @@ use crate::{embedding, statistics};
 
 /// Rejects invalid combinations of the fine-tuning keys.
 pub(crate) fn validate(resolved: &mut Resolved<'_>, data_digest: &str) {
-    let [has_from, has_digest, has_rename] = ["model.from", "model.from_digest", "model.rename"]
-        .map(|key| resolved.table.get(key).is_some());
+    let [has_from, has_digest, has_rename] = [
+        keys::model::FROM.path(),
+        keys::built_in::MODEL_DIGEST,
+        keys::model::RENAME.path(),
+    ]
+    .map(|key| resolved.table.get(key).is_some());
     if has_from && !has_digest && !data_digest.is_empty() {
         resolved.refuse(
-            "model.from",
+            keys::model::FROM,
             "the model in model.from has not been inspected; submit the job with the muster \
              command",
         );
     }
     if has_rename && (!has_from || parse_renames(&resolved.table).is_none()) {
         resolved.refuse(
-            "model.rename",
+            keys::model::RENAME,
             "model.rename applies to the layers of model.from; set model.from, and use \
              pairs such as [\"0=fc1\"]",
         );
     }
 }
 
-fn string_list(table: &Table, key: &str) -> Result<Vec<String>, TableError> {
+fn string_list(table: &Table, key: TypedKey<Vec<String>>) -> Result<Vec<String>, TableError> {
     table
         .get(key)
         .map_or(Ok(Vec::new()), |_| table.strings(key))
@@ -51,7 +55,7 @@ fn parse_renames(table: &Table) -> Option<Vec<(String, String)>> {
         text.split_once('=')
             .map(|(old, new)| (old.trim().to_owned(), new.trim().to_owned()))
     };
-    string_list(table, "model.rename")
+    string_list(table, keys::model::RENAME)
         .ok()?
         .iter()
         .map(pair)
@@ -64,8 +68,8 @@ pub(crate) fn with_fine_tuning(
     learner: Box<dyn Learner>,
     recipe: &Recipe,
 ) -> Result<Box<dyn Learner>, LearnerError> {
-    let frozen = string_list(&recipe.table, "model.freeze")?;
-    let is_fine_tuning = !frozen.is_empty() || recipe.table.get("model.from").is_some();
+    let frozen = string_list(&recipe.table, keys::model::FREEZE)?;
+    let is_fine_tuning = !frozen.is_empty() || recipe.table.get(keys::model::FROM).is_some();
     if !is_fine_tuning && data_initializers(recipe)?.is_empty() {
         return Ok(learner);
     }
@@ -130,7 +134,7 @@ fn load_pretrained(
         return Ok(None);
     };
     let saved = SavedModel::open(path, ParameterChoice::Best).map_err(pretrained_error)?;
-    let digest = table.text("model.from_digest")?;
+    let digest = table.text(keys::built_in::MODEL_DIGEST)?;
     saved.check_digest(digest).map_err(pretrained_error)?;
     let family = family_of(table)?;
     let layout = model.layout();
@@ -204,7 +208,7 @@ pub fn notices(recipe: &Recipe) -> Result<Vec<String>, LearnerError> {
             None => reinitialized.push(entry.name.clone()),
         }
     }
-    let frozen = string_list(&recipe.table, "model.freeze")?;
+    let frozen = string_list(&recipe.table, keys::model::FREEZE)?;
     if let Some(layer) = frozen.iter().find(|layer| {
         reinitialized
             .iter()

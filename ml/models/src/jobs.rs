@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use muster_trainer::job::spec::{JobSpec, Partition, sections, top_level};
-use muster_trainer::job::{Affects, Error, JobDraft, Resolved, Schema, Table, TableError};
+use muster_trainer::job::{Affects, Error, JobDraft, Key, Resolved, Schema, Table, TableError};
 use muster_trainer::recipe::{self, Precision, Recipe, Recompute, resolve_stop};
-use muster_trainer::{Objective, Submission, schedule};
+use muster_trainer::{Objective, Submission, keys, schedule};
 
 use crate::families::{self, family_of};
 use crate::family::{ConfigError, Family, InputKind, ModelSize, SampleShape};
@@ -59,8 +59,8 @@ pub fn resolve_draft(
     let digest = &submission.data_digest;
     let mut spec = check_with_parse_settings(draft, base_dir, digest, None)?;
     if let Some(existing) = existing.map(JobSpec::table)
-        && let Some(parse_settings) = existing.get("data.reading")
-        && spec.table().get("data.reading") != Some(parse_settings)
+        && let Some(parse_settings) = existing.get(keys::data::READING)
+        && spec.table().get(keys::data::READING) != Some(parse_settings)
     {
         let reused_spec = check_with_parse_settings(draft, base_dir, digest, Some(parse_settings))?;
         let new_table = reused_spec.table();
@@ -99,7 +99,7 @@ fn check_with_parse_settings(
     let mut resolved = draft.resolve(schema(), base_dir);
     // Report only this error, because keys that the wrong format requires may also be missing.
     if let Some(message) = format_mismatch(&resolved.table) {
-        return Err(Error::new(&draft.location("data.format"), message));
+        return Err(Error::new(&draft.location(keys::data::FORMAT), message));
     }
     check_objective(&mut resolved);
     resolve_stop(&mut resolved);
@@ -109,19 +109,19 @@ fn check_with_parse_settings(
         return Err(collect_errors(resolved));
     }
     let table = &mut resolved.table;
-    table.set("data.digest", data_digest, Affects::State);
+    table.set(keys::built_in::DATA_DIGEST, data_digest, Affects::State);
     if let Some(parse_settings) = parse_settings {
         let affects = if parse_settings.is_empty() {
             Affects::Nothing
         } else {
             Affects::State
         };
-        table.set("data.reading", parse_settings, affects);
+        table.set(keys::data::READING, parse_settings, affects);
     }
     let job_error = |error: &dyn std::fmt::Display| Error::new("the job", error);
     let family = family_of(table).map_err(|error| job_error(&error))?;
     if let Some(context) = family.context(table).map_err(|error| job_error(&error))? {
-        table.set("data.shape", format!("[{context}]"), Affects::Nothing);
+        table.set(keys::data::SHAPE, format!("[{context}]"), Affects::Nothing);
     }
     check_device(family, &mut resolved);
     if !resolved.is_valid() {
@@ -131,12 +131,14 @@ fn check_with_parse_settings(
     let recipe = Recipe::read(&resolved.table).map_err(|error| job_error(&error))?;
     check_compute_settings(family, &recipe, &mut resolved);
     recipe.validate(&mut resolved);
-    if resolved.table.get("workers.partition") != Some(Partition::Unpartitioned.name())
+    if !resolved
+        .table
+        .is(keys::workers::PARTITION, Partition::Unpartitioned)
         && recipe.train.audit_every.is_some()
     {
         let message = "an audit recomputes a full gradient on a second rank, but no rank of a partitioned \
              model has one; remove audit_every, or set partition = \"whole\"";
-        resolved.refuse("train.audit_every", message);
+        resolved.refuse(keys::train::AUDIT_EVERY, message);
     }
     if resolved.is_valid()
         && let Err(error) = model_size(&recipe)
@@ -159,7 +161,8 @@ pub(crate) fn check_keys_are_known(table: &Table) -> Result<(), TableError> {
     let mut relevant = table
         .iter()
         .filter(|(_, entry)| affects_results(entry.affects));
-    let unknown = relevant.find(|(key, _)| *key != "data.digest" && !schema().has(key));
+    let unknown =
+        relevant.find(|(key, _)| *key != keys::built_in::DATA_DIGEST && !schema().has(key));
     match unknown {
         Some((key, _)) => Err(table.unknown(key, "no such key")),
         None => Ok(()),
@@ -174,7 +177,7 @@ fn collect_errors(resolved: Resolved<'_>) -> Error {
 /// are compatible, or if either is unknown, which is reported separately.
 fn format_mismatch(table: &Table) -> Option<String> {
     let family = family_of(table).ok()?;
-    let format = table.get("data.format")?;
+    let format = table.get(keys::data::FORMAT)?;
     let is_tokens = muster_trainer::data::is_tokens(table).ok()?;
     let takes_tokens = family.takes() == InputKind::Tokens;
     if is_tokens == takes_tokens {
@@ -202,21 +205,24 @@ fn check_objective(resolved: &mut Resolved<'_>) {
     if let Ok(family) = family_of(table)
         && !family.objectives().contains(&objective)
     {
-        return resolved.refuse("data.objective", unsupported_objective(family, objective));
+        return resolved.refuse(
+            keys::data::OBJECTIVE,
+            unsupported_objective(family, objective),
+        );
     }
     let draft = resolved.draft();
-    let has_classes = draft.value("data.num_classes").is_some();
+    let has_classes = draft.value(keys::data::NUM_CLASSES).is_some();
     let missing = (objective == Objective::Classification && !is_tokens && !has_classes)
-        .then(|| draft.missing("data.num_classes", "num_classes = 10"));
-    let keys = [
-        ("data.num_classes", Objective::Classification),
-        ("data.num_targets", Objective::Regression),
+        .then(|| draft.missing(keys::data::NUM_CLASSES.path(), "num_classes = 10"));
+    let owners = [
+        (keys::data::NUM_CLASSES, Objective::Classification),
+        (keys::data::NUM_TARGETS, Objective::Regression),
     ];
-    let misplaced = keys.map(|(key, owner)| {
+    let misplaced = owners.map(|(key, owner)| {
         (owner != objective && draft.value(key).is_some()).then_some((key, owner))
     });
     if let Some(message) = missing {
-        resolved.refuse("data.num_classes", message);
+        resolved.refuse(keys::data::NUM_CLASSES, message);
     }
     for (key, owner) in misplaced.into_iter().flatten() {
         let message = format!(
@@ -246,11 +252,13 @@ fn check_device(family: &dyn Family, resolved: &mut Resolved<'_>) {
     if family.runs_on_gpus() {
         return;
     }
-    match resolved.table.remove("workers.device") {
+    match resolved.table.remove(keys::workers::DEVICE) {
         Some(entry) if ["cpu", "auto"].contains(&entry.text.as_str()) => {
-            resolved.table.set("workers.device", "cpu", entry.affects);
+            resolved
+                .table
+                .set(keys::workers::DEVICE, "cpu", entry.affects);
         }
-        _ => resolved.refuse("workers.device", cpu_only(family)),
+        _ => resolved.refuse(keys::workers::DEVICE, cpu_only(family)),
     }
 }
 
@@ -266,20 +274,19 @@ fn check_compute_settings(family: &dyn Family, recipe: &Recipe, resolved: &mut R
         .collect();
     let name = family.name();
     let supporting_families = supporting_families.join(" and ");
-    let mut reject = |key: &str, default: &str| {
-        let value = resolved
-            .table
-            .get(format!("train.{key}"))
-            .unwrap_or_default();
+    let mut reject = |key: Key, default: &str| {
+        let path = key.path;
+        let key = key.name;
+        let value = resolved.table.get(path).unwrap_or_default();
         let message = format!("{key} = {value:?} is not supported by family {name:?}");
         let expected = format!("only {supporting_families} supports it: set {key} = {default:?}");
-        resolved.refuse(format!("train.{key}"), format!("{message}; {expected}"));
+        resolved.refuse(path, format!("{message}; {expected}"));
     };
     if recipe.train.precision != Precision::F32 {
-        reject("precision", "f32");
+        reject(keys::train::PRECISION.key, "f32");
     }
     if recipe.train.recompute != Recompute::None {
-        reject("recompute", "none");
+        reject(keys::train::RECOMPUTE.key, "none");
     }
 }
 

@@ -22,6 +22,7 @@ use crate::dropout::Dropout;
 use crate::family::{ComputeOptions, SampleShape};
 use crate::loss::Loss;
 use crate::network::{ForwardPass, Network};
+use crate::shared_keys::DROPOUT;
 use crate::{embedding, ops};
 
 /// A network together with its loss function.
@@ -62,7 +63,7 @@ impl NetworkLearner {
             device: compute.device.clone(),
             sample_shape: samples.shape.clone(),
             id_features: embedding::features(options),
-            dropout: options.optional("model.dropout")?.unwrap_or_default(),
+            dropout: options.optional(DROPOUT)?.unwrap_or_default(),
         }))
     }
 

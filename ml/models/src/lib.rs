@@ -4,7 +4,8 @@
 //!
 //! 1. `family`: the [`Family`] trait. `output`: the [`Output`]s that a family can declare.
 //!    [`families`]: the registry, and one module per family with its options, layers and forward
-//!    pass. `gpt` has its own learner with a manual backward pass.
+//!    pass. `gpt` has its own learner with a manual backward pass. `shared_keys`: the options that
+//!    several families have.
 //! 2. [`jobs`]: the job file schema and its validation. [`limits`]: model size limits.
 //! 3. [`build()`]: builds a job's learner on a device.
 //! 4. `learner`: the learner for a network. It validates batches, and runs the forward and backward
@@ -43,6 +44,7 @@ mod ops;
 mod output;
 mod recurrent;
 pub mod saved;
+mod shared_keys;
 mod smoke;
 mod statistics;
 mod test_case;

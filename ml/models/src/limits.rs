@@ -1,6 +1,8 @@
 //! All model size limits, used to reject oversized jobs at submission. These are sanity limits that
 //! rule out overflow; they do not reflect any machine's memory.
 
+use muster_trainer::keys;
+
 pub use crate::family::ModelSize;
 use crate::family::{ConfigError, SampleShape};
 
@@ -23,7 +25,7 @@ pub(crate) fn check_samples(samples: &SampleShape) -> Result<(), ConfigError> {
     let shape = &samples.shape;
     let expected = format!("expected at most {MAX_FEATURES} per sample");
     let message = format!("shape = {shape:?} has too many values; {expected}");
-    Err(ConfigError::new("data.shape", message))
+    Err(ConfigError::new(keys::data::SHAPE, message))
 }
 
 /// Rejects a model that has too many parameters, or too many activations for `samples_per_shard`
@@ -37,7 +39,7 @@ pub(crate) fn check(size: ModelSize, samples_per_shard: u32) -> Result<(), Confi
         let message = format!("the model has {num_parameters} parameters");
         let expected = format!("expected at most {MAX_PARAMETERS}: make its layers narrower");
         return Err(ConfigError::new(
-            "model.family",
+            keys::model::FAMILY,
             format!("{message}; {expected}"),
         ));
     }
@@ -47,7 +49,7 @@ pub(crate) fn check(size: ModelSize, samples_per_shard: u32) -> Result<(), Confi
             "a layer has {values} values for the {samples_per_shard} samples of a shard; expected at most \
              {MAX_SHARD_VALUES}: use more logical_shards or a smaller batch"
         );
-        return Err(ConfigError::new("train.global_batch_size", message));
+        return Err(ConfigError::new(keys::train::GLOBAL_BATCH_SIZE, message));
     }
     Ok(())
 }

@@ -7,28 +7,22 @@
 use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Entry, Learner, Objective};
+use muster_trainer::{Entry, Learner, Objective, keys};
 
-use crate::dropout::DROPOUT;
 use crate::family::{
     ComputeOptions, ConfigError, Family, InputKind, ModelSize, PytorchMapping, SUPERVISED,
     SampleShape,
 };
 use crate::learner::NetworkLearner;
-use crate::limits::MAX_WIDTH;
 use crate::network::{Linear, Network, unflatten};
+use crate::shared_keys::{DROPOUT, HIDDEN_STATE};
 use crate::test_case::TestCase;
 
 /// The options of a family that is built from a [`Cell`].
-const OPTIONS: [Key; 2] = [
-    Key::integer("hidden", 1, MAX_WIDTH as u64 / 4, "64")
-        .default_to_example()
-        .about("Size of the hidden state."),
-    DROPOUT,
-];
+const OPTIONS: [Key; 2] = [HIDDEN_STATE.key, DROPOUT.key];
 
 /// Gradients through time can explode, so they are clipped (Pascanu et al. 2013).
-const JOB_DEFAULTS: &[(&str, &str)] = &[("train.clip_norm", "1.0")];
+const JOB_DEFAULTS: &[(&str, &str)] = &[(keys::train::CLIP_NORM.path(), "1.0")];
 
 /// Returns the number of time steps in a sample, and the number of features per step.
 pub(crate) fn sequence_shape(samples: &SampleShape) -> [usize; 2] {
@@ -108,7 +102,7 @@ impl Family for Cell {
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let [steps, features] = sequence_shape(samples).map(|size| size as u64);
-        let hidden: u64 = options.value("model.hidden")?;
+        let hidden = options.value(HIDDEN_STATE)? as u64;
         let gates = self.num_gates as u64 * hidden;
         let size = ModelSize::new(samples).with_linear(features, gates);
         // The backward pass needs the gates of every time step.
@@ -131,7 +125,7 @@ impl Family for Cell {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let hidden: usize = options.value("model.hidden")?;
+        let hidden = options.value(HIDDEN_STATE)?;
         let [steps, features] = sequence_shape(samples);
         let gates = self.num_gates * hidden;
         let mut network = Network::new();

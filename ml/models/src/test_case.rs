@@ -2,7 +2,7 @@
 
 use muster_trainer::job::{Affects, Table};
 use muster_trainer::rng::ParamRng;
-use muster_trainer::{Batch, Inputs, Objective};
+use muster_trainer::{Batch, Inputs, Objective, keys};
 
 use crate::family::{InputKind, SampleShape};
 
@@ -52,7 +52,7 @@ impl TestCase {
     /// Adds the case's objective to the model's parsed options.
     #[must_use]
     pub fn with_objective(&self, mut options: Table) -> Table {
-        options.set("data.objective", self.objective, Affects::State);
+        options.set(keys::data::OBJECTIVE, self.objective, Affects::State);
         options
     }
 

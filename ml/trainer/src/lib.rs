@@ -12,7 +12,8 @@
 //!    interface to programs that keep their state on a device.
 //! 4. [`data`]: the samples, in the order defined by [`permutation`].
 //! 5. [`optimizers`], [`optimizer`], [`clip`] and [`schedule`]: optimizers, gradient clipping and
-//!    learning rate schedules. [`recipe`]: the job settings that configure them.
+//!    learning rate schedules. [`recipe`]: the job settings that configure them, and their
+//!    [`keys`].
 //! 6. [`rng`]: counter-based random numbers that depend only on where they are used.
 //! 7. [`segments`]: the split of the training state into 32 fixed slices, which can be distributed
 //!    across ranks.
@@ -38,6 +39,7 @@ pub mod data;
 #[cfg(feature = "cube")]
 pub mod device;
 pub mod inputs;
+pub mod keys;
 pub mod learner;
 pub mod optimizer;
 pub mod optimizers;
@@ -55,8 +57,7 @@ pub mod training;
 pub mod vector;
 
 pub use muster_cluster::command::Submission;
-pub use muster_cluster::job;
-pub use muster_cluster::{Device, History, JobName, ShardId, Step, tree};
+pub use muster_cluster::{Device, History, JobName, ShardId, Step, declare_keys, job, tree};
 pub use muster_data::{Objective, permutation};
 pub use muster_tensor::{num_threads, use_threads};
 pub use muster_training::{

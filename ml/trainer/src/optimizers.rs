@@ -10,12 +10,13 @@ pub mod sgd;
 #[cfg(test)]
 pub(crate) mod testing;
 
-use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::{Alternative, Choice, Section, Table, TableError};
+
+use crate::keys::optimizer::{KIND, LEARNING_RATE, WEIGHT_DECAY};
 
 #[cfg(feature = "cube")]
 pub use self::rule::{DeviceUpdate, UpdatedTensors};
-pub use self::rule::{OptimizerDefinition, OptimizerSpec, Rule, Update, weight_decay};
+pub use self::rule::{OptimizerDefinition, OptimizerSpec, Rule, Update};
 
 /// All optimizers that a job file can select, in alphabetical order.
 #[rustfmt::skip] // One entry per line.
@@ -30,23 +31,15 @@ pub const ALL: &[&OptimizerDefinition] = &[
 /// Returns the schema of the `[optimizer]` section of a job file.
 #[must_use]
 pub fn section() -> Section {
-    use std::ops::Bound::{Excluded, Included};
-    let learning_rate = Key::number("learning_rate", Excluded(0.0), Included(1e6), "0.001");
-    let learning_rate = learning_rate.default_to_example().affects(Affects::Steps);
     let alternative = |entry: &&'static OptimizerDefinition| Alternative {
         name: entry.name,
         keys: entry.keys,
     };
     Section {
         name: "optimizer",
-        keys: vec![
-            learning_rate
-                .about("The base learning rate, before warmup and the schedule are applied."),
-        ],
+        keys: vec![LEARNING_RATE.key],
         choice: Some(Choice {
-            key: Key::choice("kind", "optimizer", &[], "\"adamw\"")
-                .default_to_example()
-                .about("The optimization algorithm."),
+            key: KIND.key,
             alternatives: ALL.iter().map(alternative).collect(),
         }),
     }
@@ -57,13 +50,13 @@ pub fn section() -> Section {
 /// # Errors
 /// Returns an error if this build does not have the optimizer or a hyperparameter is missing.
 pub fn from_table(table: &Table) -> Result<OptimizerSpec, TableError> {
-    let kind = table.text("optimizer.kind")?;
+    let kind = table.text(KIND)?;
     let definition = ALL.iter().find(|entry| entry.name == kind);
-    let definition = definition
-        .ok_or_else(|| table.unknown("optimizer.kind", "an optimizer supported by this build"))?;
+    let definition =
+        definition.ok_or_else(|| table.unknown(KIND, "an optimizer supported by this build"))?;
     Ok(OptimizerSpec {
         rule: (definition.rule)(table)?,
-        learning_rate: table.value("optimizer.learning_rate")?,
-        weight_decay: table.value("optimizer.weight_decay")?,
+        learning_rate: table.value(LEARNING_RATE)?,
+        weight_decay: table.value(WEIGHT_DECAY)?,
     })
 }

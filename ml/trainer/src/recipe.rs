@@ -2,22 +2,24 @@
 //! parsed from the job's [`Table`], which holds its resolved settings as strings. Model options
 //! stay in the table for the model family to read.
 
+mod choices;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 pub use muster_cluster::job::Reduction;
-use muster_cluster::job::key::{Affects, Key};
-use muster_cluster::job::keys;
-use muster_cluster::job::spec::{MAX_SHARDS, MAX_STEPS};
+use muster_cluster::job::spec::MAX_SHARDS;
 use muster_cluster::job::table::identity;
-use muster_cluster::job::{JobSpec, Resolved, Section, Table, TableError};
+use muster_cluster::job::{Affects, JobSpec, Resolved, Section, Table, TableError, TypedKey};
 use muster_data::{DataSpec, Objective};
 
-use crate::best::{Score, Selection};
+use crate::best::Selection;
 use crate::optimizers::{self, OptimizerSpec};
 use crate::schedule::{self, ScheduleSpec};
-use crate::spike;
+use crate::{keys, spike};
 
+pub use self::choices::{NotFinitePolicy, Precision, Recompute};
 pub use muster_cluster::job::spec::StopSpec;
 
 /// The typed training configuration of a job.
@@ -71,51 +73,12 @@ pub struct TrainSpec {
     pub recompute: Recompute,
 }
 
-/// The floating-point precision of a model's computation. Parameters, gradients and optimizer state
-/// are always f32, as are the sensitive operations: normalization, softmax and the loss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Precision {
-    /// Everything in f32.
-    F32,
-    /// Mixed precision: matrix products and saved activations in bf16.
-    Bf16,
-}
-
-/// Activation checkpointing (Chen et al. 2016): the activations that are recomputed in the backward
-/// pass instead of being stored. Results are bitwise identical in every mode.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recompute {
-    /// Store all activations.
-    None,
-    /// Recompute each transformer block from its input. This repeats the forward pass except for
-    /// the block's last matrix product, adding a quarter to a third to the computation. For all
-    /// blocks but the current one, only the inputs are in memory.
-    Blocks,
-}
-
-/// The policy for a step whose gradient contains NaN or infinity. Such a gradient is never applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotFinitePolicy {
-    /// The job fails.
-    Stop,
-    /// The update is skipped, but the step is counted and the job continues.
-    Skip,
-}
-
-/// The maximum number of samples per step.
-const MAX_BATCH: u64 = 1 << 24;
-/// The largest TOML integer.
-const MAX_SEED: u64 = i64::MAX.unsigned_abs();
-
 /// Returns the schemas of the job file sections that configure training, except the model's.
 #[must_use]
 pub fn sections() -> [Section; 4] {
     let train = Section {
         name: "train",
-        keys: TRAIN_KEYS
-            .into_iter()
-            .chain([keys::train::ON_SPIKE.key, keys::train::SKIP_STEPS.key])
-            .collect(),
+        keys: keys::train::KEYS.to_vec(),
         choice: None,
     };
     [
@@ -125,100 +88,6 @@ pub fn sections() -> [Section; 4] {
         schedule::section(),
     ]
 }
-
-/// The keys of the `[train]` section. [`Affects`] gives the effect of changing each key.
-const TRAIN_KEYS: [Key; 14] = [
-    Key::integer("seed", 0, MAX_SEED, "0")
-        .default_to_example()
-        .about("Random seed for everything in the job; the same seed gives reproducible results."),
-    Key::integer("global_batch_size", 1, MAX_BATCH, "32")
-        .default_to_example()
-        .about("Samples per step, summed over all ranks."),
-    Key::integer("logical_shards", 1, MAX_SHARDS as u64, "4")
-        .default_to_example()
-        .about(
-            "Number of equal shards of the global batch, distributed over the ranks (gradient \
-             accumulation if a rank has several). Must divide global_batch_size, affects the \
-             results, and limits workers.max.",
-        ),
-    keys::built_in::EPOCHS.key,
-    keys::built_in::STEPS.key,
-    Key::positive("clip_norm", "1.0")
-        .optional()
-        .affects(Affects::Steps)
-        .about("Gradient clipping: the maximum global norm of the gradient; default: no clipping."),
-    Key::choice(
-        "not_finite",
-        "train.not_finite policy",
-        &["skip", "stop"],
-        "\"stop\"",
-    )
-    .default_to_example()
-    .affects(Affects::Steps)
-    .added_later()
-    .about(
-        "Action when a step's gradient contains NaN or infinity: \"stop\" the job or \
-         \"skip\" the step.",
-    ),
-    Key::integer("evaluate_every_steps", 1, MAX_STEPS, "100")
-        .optional()
-        .affects(Affects::StopOrReports)
-        .about(
-            "Steps between evaluations on the validation set; default: only at the end, or once \
-             per epoch if best is set.",
-        ),
-    Key::choice("best", "metric", &Score::METRICS, "\"loss\"")
-        .optional()
-        .affects(Affects::StopOrReports)
-        .about(
-            "Keep the parameters with the best value of this validation metric; default: loss \
-             if patience is set or the batch or optimizer settings are left at their defaults, \
-             otherwise none.",
-        ),
-    Key::integer("patience", 1, MAX_STEPS, "10")
-        .optional()
-        .affects(Affects::StopOrReports)
-        .about("Early stopping: stop after this many consecutive evaluations without improvement."),
-    Key::integer("audit_every", 1, MAX_STEPS, "100")
-        .optional()
-        .affects(Affects::Nothing)
-        .about(
-            "Every this many steps, recompute one shard on another rank and compare the \
-             results; default: never.",
-        ),
-    Key::choice("precision", "precision", &["f32", "bf16"], "\"f32\"")
-        .default_to_example()
-        .added_later()
-        .about(
-            "gpt only: \"f32\", or \"bf16\" for mixed precision (bf16 matrix products and \
-             activations, f32 parameters).",
-        ),
-    Key::choice(
-        "reduction",
-        "reduction",
-        &["canonical", "fast"],
-        "\"canonical\"",
-    )
-    .default_to_example()
-    .added_later()
-    .about(
-        "Summation order of the gradient all-reduce: \"canonical\" is bitwise identical \
-         for any number of ranks; \"fast\" uses NCCL's order on GPUs.",
-    ),
-    Key::choice(
-        "recompute",
-        "choice of train.recompute",
-        &["none", "blocks"],
-        "\"none\"",
-    )
-    .default_to_example()
-    .affects(Affects::Nothing)
-    .about(
-        "gpt only: \"none\", or \"blocks\" for activation checkpointing, which \
-         recomputes each block's activations in the backward pass: about a third more \
-         computation, far less memory, identical results.",
-    ),
-];
 
 impl Recipe {
     /// Parses a job's recipe, and checks that the settings hash to the job's [`Self::identity`].
@@ -248,7 +117,7 @@ impl Recipe {
         let mut recipe = Self {
             identity: String::new(),
             data: DataSpec::from_table(&table)?,
-            pretrained: table.get("model.from").map(PathBuf::from),
+            pretrained: table.get(keys::model::FROM).map(PathBuf::from),
             train: TrainSpec::from_table(&table)?,
             optimizer: optimizers::from_table(&table)?,
             schedule: ScheduleSpec::from_table(&table)?,
@@ -263,20 +132,20 @@ impl Recipe {
         let relevant = self.table.iter();
         let relevant =
             relevant.filter(|(_, entry)| matches!(entry.affects, Affects::State | Affects::Steps));
-        let mut keys: BTreeMap<_, _> = relevant
+        let mut settings: BTreeMap<_, _> = relevant
             .map(|(key, entry)| (key, entry.text.as_str()))
             .collect();
         // If the decay spans the whole job, the learning rate depends on the job's length. Only
         // then does the length affect results.
         let end = schedule::decay_end(&self.schedule, self.train.stop);
         if let Some(end) = &end {
-            keys.insert("schedule.decay_steps", end);
+            settings.insert(keys::schedule::DECAY_STEPS.path(), end);
         }
         // The job's actual device is not hashed, because hardware is compared separately. Existing
         // jobs have this constant in their digest, so removing it would invalidate their
         // checkpoints.
-        keys.insert("workers.device", "cpu");
-        identity(&keys)
+        settings.insert(keys::workers::DEVICE.path(), "cpu");
+        identity(&settings)
     }
 
     /// Rejects combinations of settings that are individually valid but inconsistent.
@@ -287,70 +156,48 @@ impl Recipe {
             let message =
                 format!("logical_shards = {shards} does not divide global_batch_size = {batch}");
             let suggestion = nearest_divisors(batch, shards);
-            resolved.refuse("train.logical_shards", format!("{message}; {suggestion}"));
+            resolved.refuse(
+                keys::train::LOGICAL_SHARDS,
+                format!("{message}; {suggestion}"),
+            );
         }
         schedule::validate(&self.schedule, self.train.stop, resolved);
         spike::validate(resolved);
         let objective = self.data.objective;
-        if let Some(metric) = self.table.get("train.best")
+        if let Some(metric) = self.table.get(keys::train::BEST)
             && !objective.metrics().contains(&metric)
         {
             let message = format!(
                 "best = {metric:?} is not a metric of the objective \"{objective}\"; use one of {:?}",
                 objective.metrics()
             );
-            resolved.refuse("train.best", message);
+            resolved.refuse(keys::train::BEST, message);
         }
         if self.data.holdout == 0.0 && objective != Objective::Unsupervised {
             let message = format!(
                 "holdout = 0 leaves no samples to validate a {objective} model; use a value \
                  above 0, e.g. holdout = 0.2"
             );
-            resolved.refuse("data.holdout", message);
+            resolved.refuse(keys::data::HOLDOUT, message);
         }
     }
 }
 
 impl TrainSpec {
     fn from_table(table: &Table) -> Result<Self, TableError> {
-        // Returns whether a two-valued key is set to `second`. An unknown value is an error,
-        // because it comes from a newer build.
-        let is_second = |key: &str, [first, second]: [&str; 2]| -> Result<bool, TableError> {
-            match table.text(key)? {
-                text if text == first => Ok(false),
-                text if text == second => Ok(true),
-                _ => Err(table.unknown(key, "a value supported by this build")),
-            }
-        };
         Ok(Self {
-            seed: table.value("train.seed")?,
-            global_batch_size: table.value("train.global_batch_size")?,
-            logical_shards: table.value("train.logical_shards")?,
+            seed: table.value(keys::train::SEED)?,
+            global_batch_size: table.value(keys::train::GLOBAL_BATCH_SIZE)?,
+            logical_shards: table.value(keys::train::LOGICAL_SHARDS)?,
             stop: StopSpec::from_table(table)?,
-            clip_norm: table.optional("train.clip_norm")?,
-            not_finite: if is_second("train.not_finite", ["stop", "skip"])? {
-                NotFinitePolicy::Skip
-            } else {
-                NotFinitePolicy::Stop
-            },
-            evaluate_every_steps: table.optional("train.evaluate_every_steps")?,
+            clip_norm: table.optional(keys::train::CLIP_NORM)?,
+            not_finite: choice(table, keys::train::NOT_FINITE)?,
+            evaluate_every_steps: table.optional(keys::train::EVALUATE_EVERY_STEPS)?,
             selection: Selection::from_table(table)?,
-            audit_every: table.optional("train.audit_every")?,
-            precision: if is_second("train.precision", ["f32", "bf16"])? {
-                Precision::Bf16
-            } else {
-                Precision::F32
-            },
-            reduction: if is_second("train.reduction", ["canonical", "fast"])? {
-                Reduction::Fast
-            } else {
-                Reduction::Canonical
-            },
-            recompute: if is_second("train.recompute", ["none", "blocks"])? {
-                Recompute::Blocks
-            } else {
-                Recompute::None
-            },
+            audit_every: table.optional(keys::train::AUDIT_EVERY)?,
+            precision: choice(table, keys::train::PRECISION)?,
+            reduction: choice(table, keys::train::REDUCTION)?,
+            recompute: choice(table, keys::train::RECOMPUTE)?,
         })
     }
 
@@ -361,32 +208,35 @@ impl TrainSpec {
     }
 }
 
+/// Parses a key that chooses among names. An unknown name comes from a newer build.
+fn choice<T: FromStr>(table: &Table, key: TypedKey<T>) -> Result<T, TableError> {
+    let value = table.text(key)?.parse();
+    value.map_err(|_| table.unknown(key, "a value supported by this build"))
+}
+
 /// Validates the stopping condition and applies its defaults. Setting both `epochs` and `steps` is
 /// an error, and setting neither enables early stopping. A job that uses default batch or optimizer
 /// settings always keeps its best parameters.
 pub fn resolve_stop(resolved: &mut Resolved<'_>) {
     let draft = resolved.draft();
-    let is_set = |path| draft.value(path).is_some();
-    let main_keys = [
-        "train.global_batch_size",
-        "train.logical_shards",
-        "optimizer.kind",
-        "optimizer.learning_rate",
-    ];
-    let keeps_best = !main_keys.into_iter().all(is_set) && !is_set("train.best");
-    match (is_set("train.steps"), is_set("train.epochs")) {
+    let is_set = |path: &str| draft.value(path).is_some();
+    let keeps_best = !keys::MAIN_KEYS.into_iter().all(is_set) && !is_set(keys::train::BEST.path());
+    match (
+        is_set(keys::built_in::STEPS.path()),
+        is_set(keys::built_in::EPOCHS.path()),
+    ) {
         (true, true) => {
             let message = "both epochs and steps are set; remove one of them";
-            resolved.refuse("train.steps", message);
+            resolved.refuse(keys::built_in::STEPS, message);
         }
         (false, false) => {
             resolved
                 .table
-                .set("train.epochs", 200, Affects::StopOrReports);
-            if resolved.table.get("train.patience").is_none() {
+                .set(keys::built_in::EPOCHS, 200, Affects::StopOrReports);
+            if resolved.table.get(keys::train::PATIENCE).is_none() {
                 resolved
                     .table
-                    .set("train.patience", 10, Affects::StopOrReports);
+                    .set(keys::train::PATIENCE, 10, Affects::StopOrReports);
             }
         }
         _ => {}
@@ -394,7 +244,7 @@ pub fn resolve_stop(resolved: &mut Resolved<'_>) {
     if keeps_best {
         resolved
             .table
-            .set("train.best", "loss", Affects::StopOrReports);
+            .set(keys::train::BEST, "loss", Affects::StopOrReports);
     }
 }
 

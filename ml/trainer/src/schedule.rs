@@ -1,11 +1,10 @@
 //! Learning rate schedules: linear warmup followed by a constant rate or cosine decay. Computed in
 //! f64 with `libm`, which is bitwise identical on every machine.
 
-use std::ops::Bound::Included;
+use muster_cluster::job::spec::StopSpec;
+use muster_cluster::job::{Affects, Alternative, Choice, Resolved, Section, Table, TableError};
 
-use muster_cluster::job::key::{Affects, Key};
-use muster_cluster::job::spec::{MAX_STEPS, StopSpec};
-use muster_cluster::job::{Alternative, Choice, Resolved, Section, Table, TableError};
+use crate::keys::schedule as keys;
 
 /// A schedule, which multiplies the learning rate by a factor that depends only on the step.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -31,36 +30,21 @@ pub enum ScheduleKind {
     },
 }
 
-const COSINE_KEYS: [Key; 2] = [
-    Key::integer("decay_steps", 1, MAX_STEPS, "600")
-        .optional()
-        .affects(Affects::Steps)
-        .about("Length of the cosine decay in steps, including warmup; default: the whole job."),
-    Key::number("final_factor", Included(0.0), Included(1.0), "0.0")
-        .default_to_example()
-        .affects(Affects::Steps)
-        .about("Final learning rate, as a fraction of the base learning rate."),
-];
-
 /// The stored value of `decay_steps` for a decay that spans the whole job.
 const WHOLE_JOB: &str = "all of them";
 
 /// Returns the schema of the `[schedule]` section of a job file.
 #[must_use]
 pub fn section() -> Section {
-    let kind = Key::choice("kind", "schedule", &[], "\"constant\"").default_to_example();
-    let kind = kind.affects(Affects::Steps);
-    let warmup = Key::integer("warmup_steps", 0, MAX_STEPS, "0").default_to_example();
-    let warmup = warmup.affects(Affects::Steps);
     let alternative = |name, keys| Alternative { name, keys };
     Section {
         name: "schedule",
-        keys: vec![warmup.about("Number of steps of linear learning rate warmup.")],
+        keys: keys::COMMON_KEYS.to_vec(),
         choice: Some(Choice {
-            key: kind.about("Learning rate schedule after warmup."),
+            key: keys::KIND.key,
             alternatives: vec![
                 alternative("constant", &[]),
-                alternative("cosine", &COSINE_KEYS),
+                alternative("cosine", keys::COSINE_KEYS),
             ],
         }),
     }
@@ -68,8 +52,8 @@ pub fn section() -> Section {
 
 /// Sets `decay_steps` to the whole job if a cosine schedule does not specify it.
 pub fn add_implied_keys(table: &mut Table) {
-    let key = "schedule.decay_steps";
-    if table.get("schedule.kind") == Some("cosine") && table.get(key).is_none() {
+    let key = keys::DECAY_STEPS;
+    if table.get(keys::KIND) == Some("cosine") && table.get(key).is_none() {
         table.set(key, WHOLE_JOB, Affects::Steps);
     }
 }
@@ -108,7 +92,7 @@ pub(crate) fn validate(spec: &ScheduleSpec, stop: StopSpec, resolved: &mut Resol
         let message = format!("warmup_steps = {warmup} leaves no steps for the decay");
         let expected =
             format!("expected fewer than {end}, the combined length of warmup and decay");
-        resolved.refuse("schedule.warmup_steps", format!("{message}; {expected}"));
+        resolved.refuse(keys::WARMUP_STEPS, format!("{message}; {expected}"));
     }
 }
 
@@ -119,20 +103,18 @@ impl ScheduleSpec {
     /// Returns an error if a key is missing or invalid.
     pub fn from_table(table: &Table) -> Result<Self, TableError> {
         Ok(Self {
-            warmup_steps: table.value("schedule.warmup_steps")?,
-            kind: match table.text("schedule.kind")? {
+            warmup_steps: table.value(keys::WARMUP_STEPS)?,
+            kind: match table.text(keys::KIND)? {
                 "constant" => ScheduleKind::Constant,
                 "cosine" => ScheduleKind::Cosine {
-                    decay_steps: match table.text("schedule.decay_steps")? {
+                    decay_steps: match table.text(keys::DECAY_STEPS)? {
                         WHOLE_JOB => None,
-                        _ => table.optional("schedule.decay_steps")?,
+                        _ => table.optional(keys::DECAY_STEPS)?,
                     },
-                    final_factor: table.value("schedule.final_factor")?,
+                    final_factor: table.value(keys::FINAL_FACTOR)?,
                 },
                 _ => {
-                    return Err(
-                        table.unknown("schedule.kind", "a schedule supported by this build")
-                    );
+                    return Err(table.unknown(keys::KIND, "a schedule supported by this build"));
                 }
             },
         })

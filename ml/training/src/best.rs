@@ -2,9 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use muster_cluster::job::{Table, TableError};
+use muster_cluster::job::spec::MAX_STEPS;
+use muster_cluster::job::{Affects, Key, Table, TableError, TypedKey};
 use muster_cluster::state::EndCause;
 use serde::{Deserialize, Serialize};
+
+/// The key for the metric of a [`Selection`].
+pub const BEST: TypedKey<String> = TypedKey::new(
+    Key::choice("train.best", "metric", &Score::METRICS, "\"loss\"")
+        .optional()
+        .affects(Affects::StopOrReports)
+        .about(
+            "Keep the parameters with the best value of this validation metric; default: loss \
+             if patience is set or the batch or optimizer settings are left at their defaults, \
+             otherwise none.",
+        ),
+);
+
+/// The key for the patience of a [`Selection`].
+pub const PATIENCE: TypedKey<u64> = TypedKey::new(
+    Key::integer("train.patience", 1, MAX_STEPS, "10")
+        .optional()
+        .affects(Affects::StopOrReports)
+        .about("Early stopping: stop after this many consecutive evaluations without improvement."),
+);
 
 /// The validation metrics at one step. Which metrics are present depends on the job's objective.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -81,14 +102,14 @@ impl Selection {
     /// # Errors
     /// Returns an error if a setting has an invalid value.
     pub fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
-        let patience = table.optional("train.patience")?;
-        let name = match table.get("train.best") {
+        let patience = table.optional(PATIENCE)?;
+        let name = match table.get(BEST) {
             None if patience.is_none() => return Ok(None),
             name => name.unwrap_or("loss"),
         };
         let metric = Score::METRICS.into_iter().find(|metric| *metric == name);
-        let metric = metric
-            .ok_or_else(|| table.unknown("train.best", "a metric supported by this build"))?;
+        let metric =
+            metric.ok_or_else(|| table.unknown(BEST, "a metric supported by this build"))?;
         Ok(Some(Self { metric, patience }))
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use muster_cluster::command::{ResolveJob, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{StopSpec, sections, top_level};
-use muster_cluster::job::{Affects, Error, JobDraft, JobSpec, Key, Kind, Schema, Section};
+use muster_cluster::job::{Affects, Error, JobDraft, JobSpec, Key, Kind, Schema, Section, keys};
 
 /// Padding for the job's resolved settings. It determines a job's size in the log and in snapshots.
 /// Log length triggers snapshots, so the regression seeds reproduce their scenarios only at this
@@ -59,7 +59,9 @@ fn resolve_spec(submission: &Submission, _known: Option<&JobSpec>) -> Result<Job
     let mut resolved = draft.resolve(&SCHEMA, &submission.base_dir);
     let table = &mut resolved.table;
     let to_job_error = |error| Error::new("the job", error);
-    let num_shards = table.value("train.logical_shards").map_err(to_job_error)?;
+    let num_shards = table
+        .value(keys::train::LOGICAL_SHARDS)
+        .map_err(to_job_error)?;
     let stop = StopSpec::from_table(table).map_err(to_job_error)?;
     table.set("work", "x".repeat(PADDING_BYTES), Affects::Nothing);
     Ok(JobSpec {

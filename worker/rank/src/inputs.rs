@@ -8,7 +8,7 @@ use std::io::{self, BufReader, ErrorKind, Seek as _};
 use std::path::{Path, PathBuf};
 
 use muster_cluster::error_chain;
-use muster_cluster::job::{JobSpec, is_url, keys};
+use muster_cluster::job::{JobSpec, is_url};
 use muster_proto::{RankStart, v1};
 use muster_rank_engine::{RankError, starts_from_initial_values};
 use muster_storage::cache::Cache;
@@ -16,7 +16,7 @@ use muster_storage::{archive, local_copy};
 use muster_trainer::checkpoint::{ParameterChoice, SavedModel};
 use muster_trainer::inputs::{ARCHIVED_MODEL, local_model};
 use muster_trainer::recipe::Recipe;
-use muster_trainer::{DataError, Dataset, log_warning};
+use muster_trainer::{DataError, Dataset, keys, log_warning};
 
 use crate::outage::{is_outage, wait_out};
 use crate::shared::Shared;
@@ -55,7 +55,7 @@ fn locate_data(
         Err(error) => error,
     };
     let source = recipe.data.source.to_string_lossy().into_owned();
-    let copy = match spec.input("data.source") {
+    let copy = match spec.input(keys::data::SOURCE) {
         _ if is_url(&source) => download(shared, assignment, || local_copy::of_url(&source)),
         // The upload of a file has the digest of the data. A folder travels as an archive.
         Some(digest) if digest != recipe.data.digest => fetch_archive(shared, &source, digest),
@@ -64,7 +64,8 @@ fn locate_data(
         }),
         None => return Err(unusable(problem)),
     };
-    recipe.data.source = copy.map_err(|error| fetch_error("data.source", &source, &error))?;
+    recipe.data.source =
+        copy.map_err(|error| fetch_error(keys::data::SOURCE.path(), &source, &error))?;
     Dataset::load(&recipe.data).map_err(unusable)
 }
 
@@ -74,7 +75,7 @@ fn locate_model(
     spec: &JobSpec,
     recipe: &mut Recipe,
 ) -> Result<(), RankError> {
-    let Some(from) = spec.table().get("model.from") else {
+    let Some(from) = spec.table().get(keys::model::FROM) else {
         return Ok(());
     };
     let check = |path: &Path| {
@@ -89,7 +90,7 @@ fn locate_model(
     let copy = if is_url(from) {
         download(shared, assignment, || local_model(Path::new(from)))
     } else {
-        match (check(Path::new(from)), spec.input("model.from")) {
+        match (check(Path::new(from)), spec.input(keys::model::FROM)) {
             (Err(_), Some(digest)) => fetch_archive(shared, from, digest).map(|folder| {
                 let file = folder.join(ARCHIVED_MODEL);
                 if file.exists() { file } else { folder }
@@ -97,7 +98,7 @@ fn locate_model(
             (checked, _) => return checked,
         }
     };
-    let copy = copy.map_err(|error| fetch_error("model.from", from, &error))?;
+    let copy = copy.map_err(|error| fetch_error(keys::model::FROM.path(), from, &error))?;
     check(&copy)?;
     recipe.pretrained = Some(copy);
     Ok(())

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use muster_client::{Client, json};
+use muster_job::keys;
 use muster_proto::JobState;
 use muster_proto::event::EventKind;
 use muster_runs::failure::Outcome;
@@ -67,13 +68,13 @@ impl Run<'_> {
         first_event: u64,
     ) -> Outcome {
         let mut events = client.events(job, first_event, false);
-        let mut keys = "train.epochs or train.steps";
+        let mut limit = "train.epochs or train.steps";
         while let Some(record) = events.next().await? {
             if let Some(event) = json::event(&record)
                 && let EventKind::Finished { path, reason, .. } = &event.what
             {
                 if !reason.is_empty() {
-                    keys = "train.patience";
+                    limit = keys::train::PATIENCE.path();
                 }
                 self.reporter.event(&event, &record.json);
                 if !path.is_empty() {
@@ -83,7 +84,7 @@ impl Run<'_> {
         }
         self.reporter.message(&format!(
             "nothing to do: job {job} has already finished all requested steps; raise \
-             {keys} to continue, or start over with --fresh"
+             {limit} to continue, or start over with --fresh"
         ));
         Ok(ExitCode::SUCCESS)
     }

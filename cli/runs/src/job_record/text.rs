@@ -3,8 +3,10 @@
 use muster_cluster::command::Submission;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::spec::{CheckpointInterval, Partition};
-use muster_cluster::job::{Affects, JobKind, JobSpec, Key, Kind, keys};
+use muster_cluster::job::{Affects, JobKind, JobSpec, Key, Kind};
 use muster_cluster::quantity::format_cpus;
+use muster_job::keys;
+use muster_models::families::gpt;
 use muster_program::jobs::{self, quoted};
 
 /// Returns a job file that resolves to the settings of `spec`. Dependencies, holds and arrays are
@@ -20,7 +22,7 @@ pub(super) fn rebuild(spec: &JobSpec) -> Result<String, String> {
     let mut draft = String::new();
     for (path, text) in stored.chain(control_keys(spec)) {
         // A language model derives the shape from its context.
-        let is_derived = path == "data.shape" && table.get("model.context").is_some();
+        let is_derived = path == keys::data::SHAPE.path() && table.get(gpt::CONTEXT).is_some();
         let value = (schema.find(path).into_iter()).find_map(|key| to_toml(path, key, &text));
         if let Some(value) = value.filter(|_| !is_derived) {
             draft.push_str(&format!("{path} = {value}\n"));

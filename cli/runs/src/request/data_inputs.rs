@@ -7,9 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_client::Client;
 use muster_cluster::job::is_url;
-use muster_cluster::job::keys;
 use muster_cluster::partition::format_bytes;
-use muster_job::InputFiles;
+use muster_job::{InputFiles, keys};
 use muster_storage::cache::Cache;
 use muster_storage::is_network_file_system;
 
@@ -22,8 +21,8 @@ const DEFAULT_MAX_BYTES: u64 = 1_000_000_000;
 
 /// The job keys that name an input, each with the key of its content digest.
 const KEYS: [(&str, &str); 2] = [
-    ("data.source", keys::built_in::DATA_DIGEST),
-    ("model.from", keys::built_in::MODEL_DIGEST),
+    (keys::data::SOURCE.path(), keys::built_in::DATA_DIGEST),
+    (keys::model::FROM.path(), keys::built_in::MODEL_DIGEST),
 ];
 
 /// The result of [`upload_one`] by path and content digest. The jobs of a sweep share their inputs.
@@ -71,7 +70,7 @@ async fn upload_one(
 ) -> Result<Option<String>, Failure> {
     let name = path.display();
     let files = match key {
-        "model.from" => Some(InputFiles::of_model(path)?),
+        _ if key == keys::model::FROM.path() => Some(InputFiles::of_model(path)?),
         _ if path.is_dir() => Some(InputFiles::of_images(path)?),
         _ => None,
     };

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use muster_client::Client;
-use muster_cluster::job::{Override, keys};
-use muster_job::PreparedJob;
+use muster_cluster::job::Override;
 use muster_job::checkpoint::Description;
+use muster_job::{PreparedJob, keys};
 use muster_local::allocation::{RankOptions, allocate};
 use muster_local::gpu_pool::GpusByTask;
 use muster_local::local_job::{LocalJob, MAX_DETECT_MS, RunOptions};
@@ -184,7 +184,9 @@ impl Options {
             return inputs::upload(client, request).await;
         }
         // The coordinators remove the inputs of ended jobs after a while.
-        if exists("data.source") == Some(true) && exists("model.from") != Some(false) {
+        if exists(keys::data::SOURCE.path()) == Some(true)
+            && exists(keys::model::FROM.path()) != Some(false)
+        {
             inputs::upload(client, request).await?;
         }
         let entries = source.spec().table().iter();

@@ -17,6 +17,7 @@ use clap::Args;
 use muster_cluster::job::is_url;
 use muster_inference::evaluate::{Evaluation, Samples, Share, evaluate};
 use muster_inference::{Model, Objective};
+use muster_job::keys;
 use muster_local::signals::Signals;
 use muster_proto::JobState;
 use muster_runs::notice::warning;
@@ -83,7 +84,10 @@ impl Evaluate {
         if let Some(label) = &self.encoding {
             model.select_encoding(label);
         }
-        let location = match (&self.data, model.card().settings.get("data.source")) {
+        let location = match (
+            &self.data,
+            model.card().settings.get(keys::data::SOURCE.path()),
+        ) {
             (Some(location), _) => location.as_path(),
             (None, Some(source)) => Path::new(source),
             (None, None) => {

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Args;
 use muster_inference::evaluate::Samples;
 use muster_inference::{Error, Map, Model, ParameterChoice};
+use muster_job::keys;
 use muster_runs::notice::warning;
 
 use crate::commands::observe::metrics::names;
@@ -117,7 +118,7 @@ impl Plot {
                     error => Failure::from(error).text,
                 })
         };
-        if let Some(source) = card.settings.get("data.source")
+        if let Some(source) = card.settings.get(keys::data::SOURCE.path())
             && let Err(reason) = count(source)
         {
             let reason = escape_control_chars(&reason);

@@ -6,10 +6,11 @@ use std::process::ExitCode;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use muster_cluster::job::key::Default as KeyDefault;
-use muster_cluster::job::{JobDraft, Override, is_url};
+use muster_cluster::job::{JobDraft, Key, Override, is_url};
 use muster_data::formats::csv::{self, ParserVersion};
 use muster_data::inspection::{self, Inspection};
 use muster_data::{DataError, DataHints, FORMATS, Format, Objective};
+use muster_job::keys;
 use muster_models::{FAMILIES, InputKind};
 use muster_runs::notice::warning;
 use serde_json::json;
@@ -44,16 +45,16 @@ impl Data {
         let set = self.set.iter().map(|text| Override::parse(text));
         let set = set.collect::<Result<Vec<_>, _>>()?;
         let mut draft = JobDraft::parse(muster_models::schema(), "", "--set", "data", &set)?;
-        if draft.value("data.format").is_none() {
+        if draft.value(keys::data::FORMAT).is_none() {
             let format = match &self.format {
                 Some(name) => name.as_str(),
-                None => detect_format(&file, None, draft.text("data.encoding"))?.name,
+                None => detect_format(&file, None, draft.text(keys::data::ENCODING))?.name,
             };
-            let setting = Override::inferred("data.format", format);
+            let setting = Override::inferred(keys::data::FORMAT, format);
             draft.merge(muster_models::schema(), &[setting])?;
         }
         let mut hints = muster_data::spec::hints(&draft)?;
-        configure_detection(&mut hints, draft.text("model.family"));
+        configure_detection(&mut hints, draft.text(keys::model::FAMILY));
         let format = hints.format;
         let report = inspection::find(&file, &hints)?;
         if format.is_images() {
@@ -128,40 +129,41 @@ fn section(file: &Path, format: &Format, set: &[String], report: &Inspection) ->
     let overrides = overrides.map(|(key, value)| (key.trim(), value.trim()));
     // These two keys are written first, and TOML forbids duplicate keys.
     let overrides: Vec<(&str, &str)> = overrides
-        .filter(|(key, _)| !matches!(*key, "source" | "format"))
+        .filter(|(key, _)| {
+            ![keys::data::SOURCE.key.name, keys::data::FORMAT.key.name].contains(key)
+        })
         .collect();
-    let is_overridden = |key: &str| overrides.iter().any(|(other, _)| *other == key);
+    let is_overridden = |key: Key| overrides.iter().any(|(name, _)| *name == key.name);
     let mut lines = vec!["[data]".to_owned(), format!("source = {}", text(&name))];
     // The first format is the default.
     if format != FORMATS[0] {
         lines.push(format!("format = {}", text(format.name)));
     }
-    let needs_vocabulary = format
-        .keys
-        .iter()
-        .any(|key| key.name == "vocabulary" && matches!(key.default, KeyDefault::Required(_)));
-    if needs_vocabulary && !is_overridden("vocabulary") {
+    let needs_vocabulary = format.keys.iter().any(|key| {
+        key.path == keys::data::VOCABULARY.path() && matches!(key.default, KeyDefault::Required(_))
+    });
+    if needs_vocabulary && !is_overridden(keys::data::VOCABULARY.key) {
         lines.push(format!("vocabulary = {}", report.num_classes));
     }
-    if !format.is_tokens() && !is_overridden("parser_version") {
+    if !format.is_tokens() && !is_overridden(keys::data::PARSER_VERSION.key) {
         lines.push(format!("parser_version = {}", ParserVersion::LATEST as u8));
     }
-    if report.objective != Objective::Classification && !is_overridden("objective") {
+    if report.objective != Objective::Classification && !is_overridden(keys::data::OBJECTIVE.key) {
         lines.push(format!("objective = {}", text(report.objective.name())));
     }
     if let (Some(label), false) = (
         label_value(report),
-        is_overridden("label") || is_overridden("targets"),
+        is_overridden(keys::data::LABEL.key) || is_overridden(keys::data::TARGETS.key),
     ) {
         lines.push(format!("label = {label}"));
     }
-    if let (Some(series), false) = (report.series, is_overridden("window")) {
+    if let (Some(series), false) = (report.series, is_overridden(keys::data::WINDOW.key)) {
         lines.push(format!("window = {}", series.window));
     }
     if report.series.is_some()
         && report.series_columns.is_empty()
-        && !is_overridden("linear_path")
-        && !is_overridden("parser_version")
+        && !is_overridden(keys::data::LINEAR_PATH.key)
+        && !is_overridden(keys::data::PARSER_VERSION.key)
     {
         lines.push("linear_path = true".to_owned());
     }

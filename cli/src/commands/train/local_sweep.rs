@@ -5,9 +5,9 @@
 use std::num::NonZero;
 use std::process::ExitCode;
 
-use muster_cluster::job::keys;
 use muster_cluster::job::spec::DeviceSpec;
 use muster_cluster::job::variables;
+use muster_job::keys;
 use muster_local::memory_limit::limit_by_memory;
 use muster_local::signals::{Signals, StopRequest};
 use muster_proto::JobState;
@@ -118,7 +118,7 @@ impl Train {
             [
                 keys::built_in::EPOCHS.path(),
                 keys::built_in::STEPS.path(),
-                "train.patience",
+                keys::train::PATIENCE.path(),
             ]
             .contains(&key)
                 && old.is_some()
@@ -195,7 +195,7 @@ impl Train {
         }
         let mut metrics = jobs
             .iter()
-            .map(|job| job.request.job.spec.table().get("train.best"));
+            .map(|job| job.request.job.spec.table().get(keys::train::BEST));
         let first = metrics.next().flatten();
         let shared_metric = first.filter(|_| metrics.all(|metric| metric == first));
         summaries.sort_by(|a, b| a.compare_quality(b, shared_metric.unwrap_or("loss")));

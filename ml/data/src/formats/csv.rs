@@ -35,136 +35,38 @@ mod write;
 
 use std::path::Path;
 
+use muster_cluster::job::JobDraft;
 use muster_cluster::job::draft::Value;
-use muster_cluster::job::{JobDraft, Key, Kind};
 
 use self::options::{Options, RegressionRule};
-use super::{DataHints, Format, KeyError, hint};
-use crate::encoding;
+use super::{DataHints, Format, KeyError};
 use crate::error::DataError;
 use crate::objective::{MAX_TARGETS, Objective};
-use crate::series::MAX_WINDOW;
 use crate::source::Layout;
+use crate::{encoding, keys};
 
 pub use self::cell::{is_missing, parse_unambiguous_number};
 pub use self::ids::{IdFeature, MAX_ONE_HOT_CATEGORIES, id_features};
 pub use self::inference_rows::InferenceRows;
 pub use self::inference_rows::windows::open_samples;
 pub use self::inspect::{is_grouped_table, is_single_column};
-pub use self::options::{Label, ParserVersion};
+pub use self::options::Label;
 pub use self::table_hints::{ColumnType, TableHints};
 pub use self::write::count_dropped_rows;
+pub use crate::parser_version::ParserVersion;
 pub use crate::preprocessing::{Field, MAX_PREPROCESSED_FEATURES, MissingValues, Preprocessing};
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
     name: "csv",
     about: "a table, as text with one row per line, Parquet, xlsx, xls or ods",
-    keys: &KEYS,
+    keys: keys::CSV_KEYS,
     has_tokens: false,
     could_match: inspect::could_be_table,
     hints: parse_hints,
     inspect: |head, hints| inspect::inspect(head, &table_options(hints)),
     write: write::write,
 };
-
-const KEYS: [Key; 21] = [
-    Key::integers("shape", 3, 1 << 24, "[1, 8, 8]").about(
-        "The shape of one sample, [channels, height, width] or [features]; default: the \
-         file's feature count, arranged as a square for images.",
-    ),
-    Key::integer("num_classes", 2, 1 << 16, "10")
-        .optional()
-        .about("The number of classes; default: the number found in the file."),
-    hint(Key::of("label", Kind::TextOrNumber, "\"species\"")).about(
-        "The column to predict, which unsupervised learning leaves out: a name, a 1-based number, \
-         \"first\" or \"last\"; default: guessed from the file.",
-    ),
-    hint(Key::of(
-        "targets",
-        Kind::TextList,
-        "[\"weight\", \"pulse\"]",
-    ))
-    .about("Regression only: several columns to predict, by name or number, instead of label."),
-    hint(Key::integer("window", 0, MAX_WINDOW as u64, "24")).about(
-        "Reads the table as a time series, with this many consecutive rows in a sample; 0 reads \
-         independent rows; default: detected for recurrent families, otherwise 0.",
-    ),
-    hint(Key::integer("horizon", 1, MAX_WINDOW as u64, "1"))
-        .about("The number of rows ahead that a time series is forecast; default: 1."),
-    hint(Key::of("series", Kind::TextList, "[\"shop\"]")).about(
-        "The columns that identify each of several time series in the table, or [] for one \
-         series; default: detected.",
-    ),
-    hint(Key::integer("season", 0, MAX_WINDOW as u64, "12")).about(
-        "The number of rows in a season, for the seasonal baseline of a forecast, or 0 for none; \
-         default: detected from the dates.",
-    ),
-    hint(Key::of(
-        "columns",
-        Kind::TextList,
-        "[\"length\", \"width\"]",
-    ))
-    .about("The feature columns, by name or number; default: all except the label."),
-    hint(Key::of("missing", Kind::TextOrNumber, "\"mean\"")).about(
-        "The replacement for missing values: \"mean\", a number, or \"drop\" to skip the \
-         row; default: a missing value is an error.",
-    ),
-    hint(Key::choice(
-        "unlabelled",
-        "rule for unlabelled rows",
-        &["reject", "drop"],
-        "\"drop\"",
-    ))
-    .about(
-        "Whether to \"drop\" or \"reject\" a row without a label; default: \"reject\", unless \
-         missing is \"drop\".",
-    ),
-    hint(Key::choice(
-        "gaps",
-        "rule for gaps",
-        &["reject", "previous"],
-        "\"previous\"",
-    ))
-    .about(
-        "Whether a missing target in a time series takes the \"previous\" value; default: \
-         \"reject\".",
-    ),
-    hint(Key::of("linear_path", Kind::Flag, "true")).about(
-        "If true, a forecast starts from a ridge regression on the target's past values, which \
-         the model learns to correct; default: it starts from the last value.",
-    ),
-    hint(Key::of("types", Kind::TextList, "[\"postcode=category\"]")).about(
-        "Columns to read as a \"category\" or a \"number\"; default: as the file declares, or \
-         else as the values suggest. A category with over 1,000 values gets an embedding.",
-    ),
-    hint(encoding::KEY),
-    hint(Key::of("sheet", Kind::Text, "\"Sales\""))
-        .about("The sheet of a workbook; default: the first one with the label."),
-    hint(Key::integer("header_line", 0, 1000, "3"))
-        .about("The line with the column names, or 0 if there is none; default: detected."),
-    hint(Key::of("keep", Kind::TextList, "[\"totals\"]")).about(
-        "The parts of a table to read as they are stored: \"totals\", \"notes\", \"errors\" or \
-         \"merged\" cells; default: none.",
-    ),
-    hint(Key::of("standardize", Kind::Flag, "false")).about(
-        "If true, scales every feature to mean 0 and standard deviation 1 over the training \
-             samples.",
-    ),
-    hint(Key::integer(
-        "parser_version",
-        1,
-        ParserVersion::LATEST as u64,
-        "6",
-    ))
-    .about(
-        "The version of the rules for reading the table; default: 6, or the version that a resumed \
-         job started with.",
-    ),
-    Key::positive("scale", "1.0")
-        .default_to_example()
-        .about("Features are divided by this value."),
-];
 
 /// Returns the layout by which a job reads its file, if it has one.
 pub(crate) fn choose_layout(path: &Path, hints: &DataHints) -> Result<Option<Layout>, DataError> {
@@ -202,7 +104,7 @@ fn table_options(hints: &DataHints) -> Options<'_> {
 
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     let mut key_errors = Vec::new();
-    hints.label = match draft.value("data.label") {
+    hints.label = match draft.value(keys::LABEL) {
         Some(Value::Text(name)) => match name.as_str() {
             "first" => Some(Label::First),
             "last" => Some(Label::Last),
@@ -215,12 +117,15 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
             let actual = other.describe();
             let expected =
                 "expected a column number starting at 1, or a column name if the file has a header";
-            key_errors.push(("label", format!("data.label is {actual}; {expected}")));
+            key_errors.push((
+                keys::LABEL.path(),
+                format!("data.label is {actual}; {expected}"),
+            ));
             None
         }
         None => None,
     };
-    hints.missing = match draft.value("data.missing") {
+    hints.missing = match draft.value(keys::MISSING) {
         Some(Value::Text(name)) if name == "mean" => Some(MissingValues::Mean),
         Some(Value::Text(name)) if name == "drop" => Some(MissingValues::Drop),
         Some(Value::Integer(value)) => Some(MissingValues::Value(*value as f64)),
@@ -228,16 +133,19 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
         Some(other) => {
             let actual = other.describe();
             let expected = "expected \"mean\", a number, or \"drop\" to skip such rows";
-            key_errors.push(("missing", format!("data.missing is {actual}; {expected}")));
+            key_errors.push((
+                keys::MISSING.path(),
+                format!("data.missing is {actual}; {expected}"),
+            ));
             None
         }
         None => None,
     };
-    if let Some(Value::TextList(columns)) = draft.value("data.columns") {
+    if let Some(Value::TextList(columns)) = draft.value(keys::COLUMNS) {
         hints.columns.clone_from(columns);
     }
-    hints.standardize = matches!(draft.value("data.standardize"), Some(Value::Flag(true)));
-    hints.parser_version = match draft.value("data.parser_version") {
+    hints.standardize = matches!(draft.value(keys::STANDARDIZE), Some(Value::Flag(true)));
+    hints.parser_version = match draft.value(keys::PARSER_VERSION) {
         Some(Value::Integer(1)) => Some(ParserVersion::V1),
         Some(Value::Integer(2)) => Some(ParserVersion::V2),
         Some(Value::Integer(3)) => Some(ParserVersion::V3),
@@ -248,7 +156,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     };
     match encoding::parse_hint(draft) {
         Ok(label) => hints.encoding = label,
-        Err(problem) => key_errors.push(("encoding", problem)),
+        Err(problem) => key_errors.push((keys::ENCODING.path(), problem)),
     }
     match TableHints::parse(draft) {
         Ok(table) => hints.table = table,
@@ -265,40 +173,43 @@ fn parse_regression_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyErr
         Some(Value::Integer(number)) => u32::try_from(*number).ok(),
         _ => None,
     };
-    hints.window = integer("data.window");
-    hints.horizon = integer("data.horizon");
-    if let Some(Value::TextList(targets)) = draft.value("data.targets") {
+    hints.window = integer(keys::WINDOW);
+    hints.horizon = integer(keys::HORIZON);
+    if let Some(Value::TextList(targets)) = draft.value(keys::TARGETS) {
         hints.targets.clone_from(targets);
         if !(1..=MAX_TARGETS as usize).contains(&targets.len()) {
             let count = targets.len();
             let message = format!("data.targets has {count} columns; list 1 to {MAX_TARGETS}");
-            key_errors.push(("targets", message));
+            key_errors.push((keys::TARGETS.path(), message));
         }
         if hints.label.is_some() {
             let message = "both data.label and data.targets are set; remove one of them";
-            key_errors.push(("targets", message.to_owned()));
+            key_errors.push((keys::TARGETS.path(), message.to_owned()));
         }
     }
-    hints.season = integer("data.season");
-    hints.series_columns = draft.value("data.series").map(|value| match value {
+    hints.season = integer(keys::SEASON);
+    hints.series_columns = draft.value(keys::SERIES).map(|value| match value {
         Value::TextList(columns) => columns.clone(),
         _ => Vec::new(),
     });
     if hints.window == Some(0) && hints.horizon.is_some() {
         let message = "data.horizon needs a time series, but data.window is 0; remove one of them";
-        key_errors.push(("horizon", message.to_owned()));
+        key_errors.push((keys::HORIZON.path(), message.to_owned()));
     }
     if let [objective] = hints.objectives[..]
         && objective != Objective::Regression
     {
-        let keys = [
-            ("targets", !hints.targets.is_empty()),
-            ("window", hints.window.is_some_and(|window| window > 0)),
-            ("horizon", hints.horizon.is_some()),
+        let regression_keys = [
+            (keys::TARGETS.path(), !hints.targets.is_empty()),
+            (
+                keys::WINDOW.path(),
+                hints.window.is_some_and(|window| window > 0),
+            ),
+            (keys::HORIZON.path(), hints.horizon.is_some()),
         ];
-        for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
+        for (key, _) in regression_keys.into_iter().filter(|(_, is_set)| *is_set) {
             let message = format!(
-                "data.{key} applies only to regression, but the objective is \"{objective}\"; \
+                "{key} applies only to regression, but the objective is \"{objective}\"; \
                  remove it, or use objective = \"regression\" with a family such as \"mlp\" or \"gru\""
             );
             key_errors.push((key, message));

@@ -25,13 +25,14 @@ mod write;
 use std::path::{Path, PathBuf};
 
 use muster_cluster::job::draft::Value;
-use muster_cluster::job::{Affects, JobDraft, Key, Kind};
+use muster_cluster::job::{JobDraft, Key, Kind};
 
 use super::csv::ParserVersion;
-use super::{DataHints, Format, KeyError, hint};
+use super::{DataHints, Format, KeyError};
 use crate::error::DataError;
+use crate::keys;
 
-pub use self::augmentation::Augmentation;
+pub use self::augmentation::{Augmentation, CROP, FLIP};
 pub use self::inspect::check_pixels;
 pub use self::preprocessing::ImagePreprocessing;
 pub use self::reader::ImageReader;
@@ -63,28 +64,20 @@ pub static FORMAT: Format = Format {
 };
 
 const KEYS: [Key; 5] = [
-    Key::integers("shape", 3, 1 << 24, "[3, 32, 32]").about(
+    keys::SHAPE.key.example("[3, 32, 32]").about(
         "The size that images are resized and cropped to, as [channels, height, width] with 1 or \
          3 channels; default: their own size, reduced to about 64x64.",
     ),
-    Key::integer("num_classes", 2, classes::MAX_CLASSES as u64, "10")
-        .optional()
+    keys::NUM_CLASSES
+        .key
+        .kind(Kind::Integer {
+            min: 2,
+            max: classes::MAX_CLASSES as u64,
+        })
         .about("The number of classes; default: the number of subfolders."),
-    Key::of("flip", Kind::Flag, "false")
-        .default_to_example()
-        .affects(Affects::Steps)
-        .about("If true, flips each training image horizontally with probability 0.5."),
-    Key::integer("crop", 0, preprocessing::MAX_SIDE as u64, "0")
-        .default_to_example()
-        .affects(Affects::Steps)
-        .about("Pads each training image by this many pixels, and crops it at a random position."),
-    hint(Key::integer(
-        "parser_version",
-        1,
-        ParserVersion::LATEST as u64,
-        "6",
-    ))
-    .about(
+    FLIP.key,
+    CROP.key,
+    keys::PARSER_VERSION.key.about(
         "The version of the rules for reading the images; default: 6, or the version that a \
          resumed job started with.",
     ),
@@ -112,12 +105,12 @@ pub fn rules_for(hints: &DataHints) -> ImageRules {
 
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     hints.parser_version = draft
-        .value("data.parser_version")
+        .value(keys::PARSER_VERSION)
         .map(|version| match version {
             Value::Integer(3..) => ParserVersion::V3,
             _ => ParserVersion::V1,
         });
-    let Some(Value::Integers(sizes)) = draft.value("data.shape") else {
+    let Some(Value::Integers(sizes)) = draft.value(keys::SHAPE) else {
         return Vec::new();
     };
     let shape = sizes.iter().map(|size| usize::try_from(*size).unwrap_or(0));
@@ -131,7 +124,7 @@ fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
          sides of at most {}, e.g. shape = [3, 32, 32]",
         preprocessing::MAX_SIDE
     );
-    vec![("shape", message)]
+    vec![(keys::SHAPE.path(), message)]
 }
 
 #[cfg(test)]

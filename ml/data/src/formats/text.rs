@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
 use encoding_rs::UTF_8;
-use muster_cluster::job::{JobDraft, Key};
+use muster_cluster::job::{JobDraft, Key, Kind};
 use serde::{Deserialize, Serialize};
 
-use super::{DataHints, Format, KeyError, hint};
+use super::{DataHints, Format, KeyError};
 use crate::conversion::{Conversion, Metadata};
 use crate::decompress::{self, read_up_to};
 use crate::encoding::{self, TextDecoder, TextError};
@@ -17,6 +17,7 @@ use crate::file_type::{describe_binary_format, describe_container, describe_idx_
 use crate::findings::Inspection;
 use crate::head::FileHead;
 use crate::humanize::{format_count, notes_suffix};
+use crate::keys;
 
 /// The registry entry for this format.
 pub static FORMAT: Format = Format {
@@ -31,10 +32,15 @@ pub static FORMAT: Format = Format {
 };
 
 const KEYS: [Key; 2] = [
-    Key::integer("vocabulary", 256, 1 << 20, "256")
-        .default_to_example()
-        .about("The vocabulary size; token ids range from 0 to this value minus 1."),
-    hint(encoding::KEY),
+    keys::VOCABULARY
+        .key
+        .kind(Kind::Integer {
+            min: 256,
+            max: keys::MAX_VOCABULARY,
+        })
+        .example("256")
+        .default_to_example(),
+    keys::ENCODING.key,
 ];
 
 /// The parse settings of a text file. The default is UTF-8, with the file's bytes as tokens. The
@@ -51,7 +57,7 @@ struct ParseSettings {
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
     match encoding::parse_hint(draft) {
         Ok(label) => hints.encoding = label,
-        Err(problem) => return vec![("encoding", problem)],
+        Err(problem) => return vec![(keys::ENCODING.path(), problem)],
     }
     Vec::new()
 }

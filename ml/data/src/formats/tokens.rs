@@ -13,7 +13,8 @@ mod write;
 use muster_cluster::job::draft::Value;
 use muster_cluster::job::{JobDraft, Key};
 
-use super::{DataHints, Format, KeyError, hint};
+use super::{DataHints, Format, KeyError};
+use crate::keys::{self, hint};
 
 pub use self::settings::TokenType;
 
@@ -21,7 +22,7 @@ pub use self::settings::TokenType;
 pub static FORMAT: Format = Format {
     name: "tokens",
     about: "binary token ids",
-    keys: &KEYS,
+    keys: KEYS,
     has_tokens: true,
     // Any bytes could be token ids.
     could_match: |_, _| true,
@@ -37,20 +38,20 @@ const TOKEN_TYPE_NAMES: [&str; 4] = [
     TokenType::I64.name(),
 ];
 
-const KEYS: [Key; 2] = [
-    Key::integer("vocabulary", 2, 1 << 20, "50257")
-        .about("The vocabulary size; token ids range from 0 to this value minus 1."),
-    hint(Key::choice(
-        "token_type",
+muster_cluster::declare_keys! {
+    KEYS:
+    VOCABULARY: u32 = keys::VOCABULARY.key;
+    TOKEN_TYPE: TokenType = hint(Key::choice(
+        "data.token_type",
         "token type",
         &TOKEN_TYPE_NAMES,
         "\"u16\"",
     ))
-    .about("\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: detected from the file."),
-];
+    .about("\"u16\", \"u32\", \"i32\" or \"i64\", little-endian; default: detected from the file.");
+}
 
 fn parse_hints(draft: &JobDraft, hints: &mut DataHints) -> Vec<KeyError> {
-    if let Some(Value::Text(name)) = draft.value("data.token_type") {
+    if let Some(Value::Text(name)) = draft.value(TOKEN_TYPE) {
         let mut types = TokenType::ALL.into_iter();
         hints.token_type = types.find(|token_type| token_type.name() == name);
     }

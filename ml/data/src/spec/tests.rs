@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use muster_cluster::job::{Error, JobDraft, Schema};
+use muster_cluster::job::{Affects, Error, JobDraft, Schema};
 
 use super::*;
 

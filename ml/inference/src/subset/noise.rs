@@ -2,8 +2,8 @@
 
 use muster_data::formats::csv::{IdFeature, id_features};
 use muster_models::OutputKind;
-use muster_trainer::Batch;
 use muster_trainer::rng::ShardRng;
+use muster_trainer::{Batch, keys};
 use serde::Serialize;
 
 use super::{Subset, chunk_totals, mean_and_deviation, metrics_of};
@@ -64,7 +64,7 @@ impl Subset<'_> {
             mean_and_deviation(values.map(|value| f64::from(*value))).1
         };
         let deviations: Vec<f64> = (0..width).map(deviation).collect();
-        let ids = id_features(self.model.option("data.reading").unwrap_or_default());
+        let ids = id_features(self.model.option(keys::data::READING).unwrap_or_default());
         let finish = |start: usize, batch: &Batch, predictions: &Predictions<'_>| {
             let mut totals = chunk_totals(batch, predictions);
             let noisy = batch.inputs.features().chunks_exact(width);

@@ -5,48 +5,40 @@
 //! variational one (Kingma and Welling 2014) samples its code during training, and uses the mean of
 //! that distribution during evaluation.
 
-use std::ops::Bound::Included;
-
 use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Layout, Learner, Objective};
 
-use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape, widths};
+use crate::family::{self, ComputeOptions, ConfigError, InputKind, ModelSize, SampleShape};
 use crate::learner::NetworkLearner;
-use crate::limits::{MAX_LAYERS, MAX_WIDTH};
+use crate::limits::MAX_WIDTH;
 use crate::network::{ForwardPass, Linear, Network, NoiseVariance, flatten, unflatten};
 use crate::ops;
 use crate::output::{Output, OutputKind};
+use crate::shared_keys::{self, widths};
 use crate::test_case::TestCase;
 
 /// The `autoencoder` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 5] = [
-    Key::choice(
-        "variant",
-        "variant",
-        &["plain", "denoising", "variational"],
-        "\"plain\"",
-    )
-    .default_to_example()
-    .about("\"plain\", \"denoising\" or \"variational\"."),
-    Key::integers("hidden", MAX_LAYERS, MAX_WIDTH, "[128]")
-        .default_to_example()
-        .about("Width of each hidden layer of the encoder; the decoder mirrors them."),
-    Key::integer("code", 1, MAX_WIDTH as u64, "32")
+muster_trainer::declare_keys! {
+    OPTIONS:
+    VARIANT: String = shared_keys::variant(&["plain", "denoising", "variational"], "\"plain\"")
+        .about("\"plain\", \"denoising\" or \"variational\".");
+    HIDDEN: Vec<u32> = shared_keys::HIDDEN.key
+        .example("[128]")
+        .about("Width of each hidden layer of the encoder; the decoder mirrors them.");
+    CODE: usize = Key::integer("model.code", 1, MAX_WIDTH as u64, "32")
         .optional()
-        .about("Size of the code; default: half the number of features, at most 32."),
-    Key::number("noise", Included(0.0), Included(1e3), "0.2")
-        .default_to_example()
-        .about("Denoising only: standard deviation of the noise added to the preprocessed inputs."),
-    Key::number("kl_weight", Included(0.0), Included(1e3), "1.0")
-        .default_to_example()
-        .about("Variational only: weight of the KL divergence (beta); 1 maximizes the ELBO."),
-];
+        .about("Size of the code; default: half the number of features, at most 32.");
+    NOISE: f64 = shared_keys::NOISE
+        .about("Denoising only: standard deviation of the noise added to the preprocessed inputs.");
+    KL_WEIGHT: f64 = shared_keys::KL_WEIGHT
+        .about("Variational only: weight of the KL divergence (beta); 1 maximizes the ELBO.");
+}
 
 const SCORES: [&str; 1] = ["anomaly_score"];
 
@@ -56,7 +48,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -102,7 +94,7 @@ impl family::Family for Family {
     ) -> Result<Vec<String>, TableError> {
         let code = code_len(options, samples)?;
         let features = samples.num_features();
-        let can_copy = code >= features && options.text("model.variant")? == "plain";
+        let can_copy = code >= features && options.text(VARIANT)? == "plain";
         let warning = format!(
             "a code of size {code} can copy all {features} features, so anomaly scores may be \
              meaningless; lower model.code, or choose another model.variant"
@@ -132,9 +124,9 @@ impl family::Family for Family {
         let hidden = widths(options)?;
         let features = samples.num_features();
         let code = code_len(options, samples)?;
-        let variant = options.text("model.variant")?;
-        let noise = options.value("model.noise")?;
-        let kl_weight = options.value("model.kl_weight")?;
+        let variant = options.text(VARIANT)?;
+        let noise = options.value(NOISE)?;
+        let kl_weight = options.value(KL_WEIGHT)?;
         let mut network = Network::new();
         network.section("autoencoder", [features, 1, 1], |layout| {
             let is_variational = variant == "variational";
@@ -158,7 +150,7 @@ impl family::Family for Family {
 
 fn code_len(options: &Table, samples: &SampleShape) -> Result<usize, TableError> {
     let default = (samples.num_features() / 2).clamp(1, 32);
-    Ok(options.optional("model.code")?.unwrap_or(default))
+    Ok(options.optional(CODE)?.unwrap_or(default))
 }
 
 /// Creates the layers `{prefix}1`, `{prefix}2` and so on between consecutive `widths`.

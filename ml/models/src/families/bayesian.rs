@@ -10,17 +10,17 @@ use muster_tensor::{Tensor, Var};
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Entry, Group, Layout, Learner, Objective};
+use muster_trainer::{Entry, Group, Layout, Learner, Objective, keys};
 
 use crate::family::{
     self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SUPERVISED,
-    SampleShape, widths,
+    SampleShape,
 };
 use crate::learner::NetworkLearner;
-use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::loss::TargetScale;
 use crate::network::{ForwardPass, Network, NoiseVariance, Parameter, flatten, unflatten};
 use crate::output::{Output, OutputKind};
+use crate::shared_keys::{self, widths};
 use crate::statistics::SAMPLE_WEIGHT;
 use crate::test_case::TestCase;
 use crate::{init, ops};
@@ -29,22 +29,21 @@ use crate::{init, ops};
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 4] = [
-    Key::integers("hidden", MAX_LAYERS, MAX_WIDTH, "[64]")
+muster_trainer::declare_keys! {
+    OPTIONS:
+    HIDDEN: Vec<u32> = shared_keys::HIDDEN.key;
+    PRIOR: f64 = Key::number("model.prior", Included(1e-3), Included(1e3), "1.0")
         .default_to_example()
-        .about("Width of each hidden layer."),
-    Key::number("prior", Included(1e-3), Included(1e3), "1.0")
-        .default_to_example()
-        .about("Standard deviation of the Gaussian prior over each weight."),
-    Key::number("kl_weight", Included(0.0), Included(1e3), "0.1")
-        .default_to_example()
+        .about("Standard deviation of the Gaussian prior over each weight.");
+    KL_WEIGHT: f64 = shared_keys::KL_WEIGHT
+        .example("0.1")
         .about(
             "Weight of the KL divergence; 1 maximizes the ELBO, and less tempers the posterior.",
-        ),
-    Key::integer("draws", 2, 1024, "32")
+        );
+    DRAWS: usize = Key::integer("model.draws", 2, 1024, "32")
         .default_to_example()
-        .about("Number of weight draws that a prediction averages over."),
-];
+        .about("Number of weight draws that a prediction averages over.");
+}
 
 /// The suffix of a parameter that holds the logarithms of standard deviations.
 const LOG_DEVIATION: &str = "_log_deviation";
@@ -57,7 +56,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -73,7 +72,7 @@ impl family::Family for Family {
     }
 
     fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
-        &[("optimizer.learning_rate", "0.003")]
+        const { &[(keys::optimizer::LEARNING_RATE.path(), "0.003")] }
     }
 
     fn test_cases(&self) -> &'static [TestCase] {
@@ -123,9 +122,9 @@ impl family::Family for Family {
         let outputs = samples.num_classes;
         let widths = [vec![features], widths(options)?, vec![outputs]].concat();
         let is_regression = Objective::from_table(options)? == Objective::Regression;
-        let prior = options.value("model.prior")?;
-        let kl_weight = options.value("model.kl_weight")?;
-        let num_draws = options.value("model.draws")?;
+        let prior = options.value(PRIOR)?;
+        let kl_weight = options.value(KL_WEIGHT)?;
+        let num_draws = options.value(DRAWS)?;
         let mut network = Network::with_initializer(initialize);
         network.section("bayesian", [features, 1, 1], |layout| {
             let layer = |(number, pair): (u32, &[usize])| {

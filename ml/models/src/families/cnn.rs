@@ -3,30 +3,33 @@
 
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Learner, Objective};
+use muster_trainer::{Learner, Objective, keys};
 
-use crate::dropout::DROPOUT;
 use crate::family::{
     self, ComputeOptions, ConfigError, InputKind, ModelSize, SUPERVISED, SampleShape,
 };
 use crate::learner::NetworkLearner;
 use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Conv, Linear, Network, flatten, unflatten};
+use crate::shared_keys;
 use crate::test_case::TestCase;
 
 /// The `cnn` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 3] = [
-    Key::integers("channels", MAX_LAYERS, MAX_WIDTH, "[16, 32]")
+muster_trainer::declare_keys! {
+    /// The family's keys in `[model]`.
+    pub OPTIONS:
+    CHANNELS: Vec<u32> = Key::integers("model.channels", MAX_LAYERS, MAX_WIDTH, "[16, 32]")
         .default_to_example()
-        .about("Output channels of each 3x3 convolution; each is followed by 2x2 max-pooling."),
-    Key::integer("hidden", 1, MAX_WIDTH as u64, "64")
-        .default_to_example()
-        .about("Width of the hidden linear layer."),
-    DROPOUT,
-];
+        .about("Output channels of each 3x3 convolution; each is followed by 2x2 max-pooling.");
+    HIDDEN: usize = shared_keys::HIDDEN.key
+        .kind(shared_keys::up_to(MAX_WIDTH))
+        .example("64")
+        .about("Width of the hidden linear layer.");
+    DROPOUT: f64 = shared_keys::DROPOUT.key;
+}
 
 impl family::Family for Family {
     fn name(&self) -> &'static str {
@@ -34,7 +37,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -72,7 +75,7 @@ impl family::Family for Family {
                 "shape = {shape:?} is too small for {num_poolings} convolutions, each of which halves height and \
                  width; {expected}"
             );
-            return Err(ConfigError::new("data.shape", message));
+            return Err(ConfigError::new(keys::data::SHAPE, message));
         }
         let mut size = ModelSize::new(samples);
         let [mut inputs, mut height, mut width] = [channels, height, width].map(|size| size as u64);
@@ -120,11 +123,11 @@ struct CnnConfig {
 
 impl CnnConfig {
     fn new(options: &Table, samples: &SampleShape) -> Result<Self, ConfigError> {
-        let channels = options.list("model.channels")?;
+        let channels = options.list(CHANNELS)?;
         Ok(Self {
             sample: samples.image("cnn")?,
             channels: channels.into_iter().map(|size| size as usize).collect(),
-            hidden: options.value("model.hidden")?,
+            hidden: options.value(HIDDEN)?,
             classes: samples.num_classes,
         })
     }

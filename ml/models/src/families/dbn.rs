@@ -11,15 +11,15 @@ use muster_trainer::job::spec::MAX_STEPS;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::rng::ShardRng;
-use muster_trainer::{Group, Layout, Learner, Objective};
+use muster_trainer::{Group, Layout, Learner, Objective, keys};
 
 use crate::family::{
-    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape, widths,
+    self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape,
 };
 use crate::learner::NetworkLearner;
-use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{ForwardPass, Network, Parameter, flatten, unflatten};
 use crate::output::{Output, OutputKind};
+use crate::shared_keys::{self, widths};
 use crate::test_case::TestCase;
 use crate::{ops, statistics};
 
@@ -27,17 +27,18 @@ use crate::{ops, statistics};
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 3] = [
-    Key::integers("hidden", MAX_LAYERS, MAX_WIDTH, "[256, 128]")
+muster_trainer::declare_keys! {
+    OPTIONS:
+    HIDDEN: Vec<u32> = shared_keys::HIDDEN.key
+        .example("[256, 128]")
+        .about("Number of hidden units of each RBM.");
+    PRETRAIN_STEPS: u64 = Key::integer("model.pretrain_steps", 0, MAX_STEPS, "1500")
         .default_to_example()
-        .about("Number of hidden units of each RBM."),
-    Key::integer("pretrain_steps", 0, MAX_STEPS, "1500")
+        .about("Steps of contrastive divergence for each RBM, before fine-tuning starts.");
+    GIBBS_STEPS: u32 = Key::integer("model.gibbs_steps", 1, 1000, "1")
         .default_to_example()
-        .about("Steps of contrastive divergence for each RBM, before fine-tuning starts."),
-    Key::integer("gibbs_steps", 1, 1000, "1")
-        .default_to_example()
-        .about("Gibbs sampling steps per update: the k of CD-k."),
-];
+        .about("Gibbs sampling steps per update: the k of CD-k.");
+}
 
 const SCORES: [&str; 1] = ["reconstruction_error"];
 
@@ -47,7 +48,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -63,11 +64,13 @@ impl family::Family for Family {
     }
 
     fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
-        &[
-            ("train.steps", "5000"),
-            ("train.evaluate_every_steps", "100"),
-            ("optimizer.learning_rate", "0.003"),
-        ]
+        const {
+            &[
+                (keys::built_in::STEPS.path(), "5000"),
+                (keys::train::EVALUATE_EVERY_STEPS.path(), "100"),
+                (keys::optimizer::LEARNING_RATE.path(), "0.003"),
+            ]
+        }
     }
 
     fn runs_on_gpus(&self) -> bool {
@@ -123,14 +126,14 @@ impl family::Family for Family {
         _num_samples: u64,
         num_steps: u64,
     ) -> Result<Vec<String>, TableError> {
-        let per_layer: u64 = options.value("model.pretrain_steps")?;
+        let per_layer = options.value(PRETRAIN_STEPS)?;
         let total = per_layer.saturating_mul(widths(options)?.len() as u64);
         let warning = format!(
             "the job ends after {num_steps} steps, but pretraining alone takes {total}; train \
              longer, or lower model.pretrain_steps"
         );
         let mut warnings = Vec::from_iter((num_steps < total).then_some(warning));
-        if options.get("model.from").is_some() && total > 0 {
+        if options.get(keys::model::FROM).is_some() && total > 0 {
             let advice = "set model.pretrain_steps = 0 to skip this";
             warnings.push(format!(
                 "the RBMs in model.from will be pretrained again; {advice}"
@@ -153,8 +156,8 @@ impl family::Family for Family {
         let features = samples.num_features();
         let widths = [vec![features], widths(options)?].concat();
         let is_classifier = Objective::from_table(options)? == Objective::Classification;
-        let pretrain_steps = options.value("model.pretrain_steps")?;
-        let gibbs_steps = options.value("model.gibbs_steps")?;
+        let pretrain_steps = options.value(PRETRAIN_STEPS)?;
+        let gibbs_steps = options.value(GIBBS_STEPS)?;
         let mut network = Network::new();
         network.section("rbms", [features, 1, 1], |layout| {
             let rbm = |(number, pair): (u32, &[usize])| Rbm::new(layout, number, pair[0], pair[1]);

@@ -42,37 +42,16 @@ use muster_trainer::{Entry, Learner, Objective};
 use self::config::GptConfig;
 use self::decoder::GptDecoder;
 use self::learner::GptLearner;
-use crate::dropout::DROPOUT;
 use crate::family::{
     self, ComputeOptions, ConfigError, Decoder, InputKind, ModelSize, PytorchMapping, SampleShape,
 };
-use crate::limits::MAX_WIDTH;
 use crate::test_case::TestCase;
+
+pub use self::config::{CONTEXT, DROPOUT, HEADS, LAYERS, OPTIONS, WIDTH};
 
 /// The `gpt` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
-
-/// Upper limit for both the number of transformer blocks and the number of attention heads.
-const MAX_BLOCKS: u64 = 1024;
-/// Maximum context length, in tokens.
-const MAX_CONTEXT: u64 = 1 << 16;
-
-const OPTIONS: [Key; 5] = [
-    Key::integer("layers", 1, MAX_BLOCKS, "12")
-        .default_to_example()
-        .about("Number of transformer blocks."),
-    Key::integer("heads", 1, MAX_BLOCKS, "12")
-        .default_to_example()
-        .about("Number of attention heads per block; must divide width."),
-    Key::integer("width", 1, MAX_WIDTH as u64, "768")
-        .default_to_example()
-        .about("Embedding dimension (the width of the residual stream)."),
-    Key::integer("context", 1, MAX_CONTEXT, "1024")
-        .default_to_example()
-        .about("Context length: the number of tokens per sample."),
-    DROPOUT,
-];
 
 impl family::Family for Family {
     fn name(&self) -> &'static str {
@@ -80,7 +59,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -109,7 +88,7 @@ impl family::Family for Family {
     }
 
     fn context(&self, options: &Table) -> Result<Option<u32>, TableError> {
-        options.value("model.context").map(Some)
+        options.value(CONTEXT).map(Some)
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
@@ -118,10 +97,7 @@ impl family::Family for Family {
         if !width.is_multiple_of(heads) {
             let message = format!("heads = {heads} does not divide width = {width}");
             let expected = "the width is split evenly across the heads: change heads or width";
-            return Err(ConfigError::new(
-                "model.heads",
-                format!("{message}; {expected}"),
-            ));
+            return Err(ConfigError::new(HEADS, format!("{message}; {expected}")));
         }
         if samples.shape != [config.context] {
             let found = &samples.shape;
@@ -130,7 +106,7 @@ impl family::Family for Family {
                 "the samples have shape {found:?}; a \"gpt\" with model.context = {context} \
                  needs [{context}]"
             );
-            return Err(ConfigError::new("model.context", message));
+            return Err(ConfigError::new(CONTEXT, message));
         }
         let [layers, heads, width, context, vocabulary] = [
             config.layers,
@@ -186,7 +162,7 @@ impl family::Family for Family {
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let config = GptConfig::new(options, samples)?;
-        let dropout = options.value("model.dropout")?;
+        let dropout = options.value(DROPOUT)?;
         Ok(Box::new(GptLearner::new(config, dropout, compute)))
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Bound::Included;
 
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Learner, Objective};
+use muster_trainer::{Learner, Objective, keys};
 
 use crate::family::{
     self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape,
@@ -16,31 +16,29 @@ use crate::family::{
 use crate::learner::NetworkLearner;
 use crate::limits::MAX_WIDTH;
 use crate::output::{Output, OutputKind};
-use crate::statistics;
 use crate::test_case::TestCase;
+use crate::{shared_keys, statistics};
 
 /// The `hopfield` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 4] = [
-    Key::choice("variant", "variant", &["classic", "modern"], "\"modern\"")
-        .default_to_example()
-        .about("\"classic\" for binary patterns and the Hebbian rule, or \"modern\"."),
-    Key::integer("patterns", 1, MAX_WIDTH as u64, "256")
+muster_trainer::declare_keys! {
+    OPTIONS:
+    VARIANT: String = shared_keys::variant(&["classic", "modern"], "\"modern\"")
+        .about("\"classic\" for binary patterns and the Hebbian rule, or \"modern\".");
+    NUM_PATTERNS: usize = Key::integer("model.patterns", 1, MAX_WIDTH as u64, "256")
         .default_to_example()
         .about(
             "Modern only: number of stored patterns. With more samples, prototypes are learned.",
-        ),
-    Key::number("beta", Included(1e-3), Included(1e6), "32.0")
+        );
+    BETA: f64 = Key::number("model.beta", Included(1e-3), Included(1e6), "32.0")
         .default_to_example()
-        .about("Modern only: inverse temperature, relative to the total variance of the features."),
-    Key::number("noise", Included(0.0), Included(1e3), "0.2")
-        .default_to_example()
-        .about(
-            "Modern only: standard deviation of the noise added to the preprocessed training cues.",
-        ),
-];
+        .about("Modern only: inverse temperature, relative to the total variance of the features.");
+    NOISE: f64 = shared_keys::NOISE.about(
+        "Modern only: standard deviation of the noise added to the preprocessed training cues.",
+    );
+}
 
 const SCORES: [&str; 1] = ["recall_error"];
 
@@ -53,7 +51,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -65,12 +63,14 @@ impl family::Family for Family {
     }
 
     fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
-        &[
-            // A memory must store every pattern.
-            ("data.holdout", "0.0"),
-            ("train.steps", "1000"),
-            ("train.evaluate_every_steps", "250"),
-        ]
+        const {
+            &[
+                // A memory must store every pattern.
+                (keys::data::HOLDOUT.path(), "0.0"),
+                (keys::built_in::STEPS.path(), "1000"),
+                (keys::train::EVALUATE_EVERY_STEPS.path(), "250"),
+            ]
+        }
     }
 
     fn runs_on_gpus(&self) -> bool {
@@ -109,7 +109,7 @@ impl family::Family for Family {
             if is_classic(options)? {
                 return Ok(statistics::feature_ranges(dataset));
             }
-            let count = options.value("model.patterns")?;
+            let count = options.value(NUM_PATTERNS)?;
             let patterns = statistics::random_samples(modern::PATTERNS, dataset, count, seed);
             Ok(vec![patterns, statistics::gamma(dataset)])
         })
@@ -130,7 +130,7 @@ impl family::Family for Family {
             )
         } else {
             (
-                options.value("model.patterns")?,
+                options.value(NUM_PATTERNS)? as u64,
                 "so it recalls prototypes; raise model.patterns to store every sample",
             )
         };
@@ -141,16 +141,16 @@ impl family::Family for Family {
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
-        if is_classic(options)? && options.get("model.from").is_some() {
+        if is_classic(options)? && options.get(keys::model::FROM).is_some() {
             let message = "a classic Hopfield network cannot be fine-tuned; remove model.from, and \
                            train on the old and new patterns together";
-            return Err(ConfigError::new("model.from", message.to_owned()));
+            return Err(ConfigError::new(keys::model::FROM, message.to_owned()));
         }
         let features = samples.num_features() as u64;
         let width = if is_classic(options)? {
             features
         } else {
-            options.value("model.patterns")?
+            options.value(NUM_PATTERNS)? as u64
         };
         Ok(ModelSize::new(samples).with_layer(features * width, width))
     }
@@ -171,5 +171,5 @@ impl family::Family for Family {
 }
 
 fn is_classic(options: &Table) -> Result<bool, TableError> {
-    Ok(options.text("model.variant")? == "classic")
+    Ok(options.text(VARIANT)? == "classic")
 }

@@ -6,16 +6,15 @@ use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::{Entry, Layout, Learner, Objective};
 
-use crate::dropout::DROPOUT;
 use crate::family::{
     self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SUPERVISED,
     SampleShape,
 };
 use crate::init;
 use crate::learner::NetworkLearner;
-use crate::limits::MAX_WIDTH;
 use crate::network::{ForwardPass, Linear, Network, unflatten};
 use crate::recurrent::{sequence_shape, time_steps};
+use crate::shared_keys::{DROPOUT, HIDDEN_STATE};
 use crate::test_case::TestCase;
 
 /// The `lstm` entry in `FAMILIES`.
@@ -23,11 +22,8 @@ use crate::test_case::TestCase;
 pub(crate) struct Family;
 
 const OPTIONS: [Key; 2] = [
-    // Each time step computes four gates of this width in one layer.
-    Key::integer("hidden", 1, MAX_WIDTH as u64 / 4, "64")
-        .default_to_example()
-        .about("Size of the LSTM's hidden state."),
-    DROPOUT,
+    HIDDEN_STATE.key.about("Size of the LSTM's hidden state."),
+    DROPOUT.key,
 ];
 
 impl family::Family for Family {
@@ -64,7 +60,7 @@ impl family::Family for Family {
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let [_, features] = sequence_shape(samples).map(|size| size as u64);
-        let hidden: u64 = options.value("model.hidden")?;
+        let hidden = options.value(HIDDEN_STATE)? as u64;
         let size = ModelSize::new(samples).with_linear(features, 4 * hidden);
         let size = size.with_layer(4 * hidden * hidden, 4 * hidden);
         Ok(size.with_linear(hidden, samples.num_classes as u64))
@@ -89,7 +85,7 @@ impl family::Family for Family {
         samples: &SampleShape,
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
-        let hidden = options.value("model.hidden")?;
+        let hidden = options.value(HIDDEN_STATE)?;
         let mut network = Network::with_initializer(init::lstm);
         network.section("recurrence", [samples.num_features(), 1, 1], |layout| {
             let lstm = Lstm::new(layout, samples, hidden);

@@ -6,28 +6,22 @@ use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
 use muster_trainer::{Entry, Layout, Learner, Objective};
 
-use crate::dropout::DROPOUT;
 use crate::embedding::{self, Embeddings};
 use crate::family::{
     self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SUPERVISED,
-    SampleShape, widths,
+    SampleShape,
 };
 use crate::init;
 use crate::learner::NetworkLearner;
-use crate::limits::{MAX_LAYERS, MAX_WIDTH};
 use crate::network::{Linear, Network, flatten, unflatten};
+use crate::shared_keys::{DROPOUT, HIDDEN, widths};
 use crate::test_case::TestCase;
 
 /// The `mlp` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 2] = [
-    Key::integers("hidden", MAX_LAYERS, MAX_WIDTH, "[64]")
-        .default_to_example()
-        .about("Width of each hidden layer."),
-    DROPOUT,
-];
+const OPTIONS: [Key; 2] = [HIDDEN.key, DROPOUT.key];
 
 impl family::Family for Family {
     fn name(&self) -> &'static str {

@@ -7,7 +7,7 @@ use std::ops::Bound::Included;
 use muster_tensor::Var;
 use muster_trainer::job::{Key, Table};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Entry, Group, Layout, Learner, Objective};
+use muster_trainer::{Entry, Group, Layout, Learner, Objective, keys};
 
 use crate::family::{
     self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SUPERVISED,
@@ -23,14 +23,18 @@ use crate::{init, ops, statistics};
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 2] = [
-    Key::integer("centers", 1, MAX_WIDTH as u64, "128")
+muster_trainer::declare_keys! {
+    OPTIONS:
+    NUM_CENTERS: usize = Key::integer("model.centers", 1, MAX_WIDTH as u64, "128")
         .default_to_example()
-        .about("Number of Gaussian units."),
-    Key::number("gamma", Included(1e-6), Included(1e6), "1.0")
+        .about("Number of Gaussian units.");
+    GAMMA: f64 = Key::number("model.gamma", Included(1e-6), Included(1e6), "1.0")
         .default_to_example()
-        .about("Initial inverse squared width of the units, relative to the total variance of the features."),
-];
+        .about(
+            "Initial inverse squared width of the units, relative to the total variance of the \
+             features.",
+        );
+}
 
 const CENTERS: &str = "rbf.centers";
 /// The logarithm of each unit's trained factor for `model.gamma`.
@@ -42,7 +46,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -58,7 +62,7 @@ impl family::Family for Family {
     }
 
     fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
-        &[("optimizer.learning_rate", "0.005")]
+        const { &[(keys::optimizer::LEARNING_RATE.path(), "0.005")] }
     }
 
     fn test_cases(&self) -> &'static [TestCase] {
@@ -74,14 +78,14 @@ impl family::Family for Family {
 
     fn data_initializer(&self) -> Option<DataInitializer> {
         Some(|options, dataset, seed| {
-            let count = options.value("model.centers")?;
+            let count = options.value(NUM_CENTERS)?;
             let centers = statistics::random_samples(CENTERS, dataset, count, seed);
             Ok(vec![centers, statistics::gamma(dataset)])
         })
     }
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
-        let widths = [options.value("model.centers")?, samples.num_classes];
+        let widths = [options.value(NUM_CENTERS)?, samples.num_classes];
         Ok(ModelSize::new(samples).with_linears(samples.num_features(), &widths))
     }
 
@@ -92,8 +96,8 @@ impl family::Family for Family {
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let features = samples.num_features();
-        let count = options.value("model.centers")?;
-        let gamma: f64 = options.value("model.gamma")?;
+        let count = options.value(NUM_CENTERS)?;
+        let gamma = options.value(GAMMA)?;
         let mut network = Network::with_initializer(initialize);
         network.section("rbf", [features, 1, 1], |layout| {
             // Weight decay would pull the centers away from the data.

@@ -11,22 +11,23 @@ use crate::family::{
     self, ComputeOptions, ConfigError, InputKind, ModelSize, PytorchMapping, SUPERVISED,
     SampleShape,
 };
-use crate::init;
 use crate::learner::NetworkLearner;
 use crate::limits::MAX_WIDTH;
 use crate::network::{BatchNorm, Conv, ForwardPass, Linear, Network, Shape, unflatten};
 use crate::test_case::TestCase;
+use crate::{init, shared_keys};
 
 /// The `resnet` entry in `FAMILIES`.
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 1] = [
+muster_trainer::declare_keys! {
+    OPTIONS:
     // The last stage has eight times as many channels.
-    Key::integer("width", 1, MAX_WIDTH as u64 / 8, "64")
-        .default_to_example()
-        .about("Number of channels in the first stage; each later stage doubles it."),
-];
+    WIDTH: usize = shared_keys::WIDTH
+        .kind(shared_keys::up_to(MAX_WIDTH / 8))
+        .about("Number of channels in the first stage; each later stage doubles it.");
+}
 
 impl family::Family for Family {
     fn name(&self) -> &'static str {
@@ -34,7 +35,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -60,7 +61,7 @@ impl family::Family for Family {
 
     fn size(&self, options: &Table, samples: &SampleShape) -> Result<ModelSize, ConfigError> {
         let [channels, height, image_width] = samples.image("resnet")?.map(|size| size as u64);
-        let width: u64 = options.value("model.width")?;
+        let width = options.value(WIDTH)? as u64;
         let conv = |inputs: u64, outputs: u64| 9 * inputs * outputs + 2 * outputs;
         let pixels = height.saturating_mul(image_width);
         let mut size =
@@ -107,7 +108,7 @@ impl family::Family for Family {
         compute: &ComputeOptions,
     ) -> Result<Box<dyn Learner>, LearnerError> {
         let sample = samples.image("resnet")?;
-        let width = options.value("model.width")?;
+        let width = options.value(WIDTH)?;
         let network = build_network(sample, width, samples.num_classes);
         NetworkLearner::boxed(network, options, samples, compute)
     }

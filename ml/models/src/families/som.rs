@@ -11,7 +11,7 @@ use muster_tensor::{Device, Tensor, Var};
 use muster_trainer::job::spec::MAX_STEPS;
 use muster_trainer::job::{Key, Table, TableError};
 use muster_trainer::learner::LearnerError;
-use muster_trainer::{Group, Learner, Objective};
+use muster_trainer::{Group, Learner, Objective, keys};
 
 use crate::family::{
     self, ComputeOptions, ConfigError, DataInitializer, InputKind, ModelSize, SampleShape,
@@ -26,20 +26,22 @@ use crate::{ops, statistics};
 #[derive(Debug)]
 pub(crate) struct Family;
 
-const OPTIONS: [Key; 4] = [
-    Key::integer("rows", 1, 256, "10")
+muster_trainer::declare_keys! {
+    /// The family's keys in `[model]`.
+    pub OPTIONS:
+    ROWS: usize = Key::integer("model.rows", 1, 256, "10")
         .default_to_example()
-        .about("Number of rows of the map."),
-    Key::integer("columns", 2, 256, "10")
+        .about("Number of rows of the map.");
+    COLUMNS: usize = Key::integer("model.columns", 2, 256, "10")
         .default_to_example()
-        .about("Number of columns of the map."),
-    Key::number("radius", Included(0.01), Included(256.0), "0.4")
+        .about("Number of columns of the map.");
+    RADIUS: f64 = Key::number("model.radius", Included(0.01), Included(256.0), "0.4")
         .default_to_example()
-        .about("Final standard deviation of the Gaussian neighbourhood, in cells."),
-    Key::integer("ordering_steps", 0, MAX_STEPS, "2000")
+        .about("Final standard deviation of the Gaussian neighbourhood, in cells.");
+    ORDERING_STEPS: u64 = Key::integer("model.ordering_steps", 0, MAX_STEPS, "2000")
         .default_to_example()
-        .about("Steps in which the neighbourhood shrinks from half the map to its final radius."),
-];
+        .about("Steps in which the neighbourhood shrinks from half the map to its final radius.");
+}
 
 const SCORES: [&str; 2] = ["quantization_error", "topographic_error"];
 const WEIGHT: &str = "map.weight";
@@ -50,7 +52,7 @@ impl family::Family for Family {
     }
 
     fn options(&self) -> &'static [Key] {
-        &OPTIONS
+        OPTIONS
     }
 
     fn takes(&self) -> InputKind {
@@ -62,12 +64,14 @@ impl family::Family for Family {
     }
 
     fn job_defaults(&self) -> &'static [(&'static str, &'static str)] {
-        &[
-            ("train.steps", "3000"),
-            ("train.evaluate_every_steps", "100"),
-            ("optimizer.learning_rate", "0.02"),
-            ("schedule.kind", "cosine"),
-        ]
+        const {
+            &[
+                (keys::built_in::STEPS.path(), "3000"),
+                (keys::train::EVALUATE_EVERY_STEPS.path(), "100"),
+                (keys::optimizer::LEARNING_RATE.path(), "0.02"),
+                (keys::schedule::KIND.path(), "cosine"),
+            ]
+        }
     }
 
     fn runs_on_gpus(&self) -> bool {
@@ -112,7 +116,7 @@ impl family::Family for Family {
              (model.ordering_steps = {ordering_steps}); train longer, or lower that key"
         );
         let mut warnings = Vec::from_iter((num_steps < ordering_steps).then_some(warning));
-        if options.get("model.from").is_some() && ordering_steps > 0 {
+        if options.get(keys::model::FROM).is_some() && ordering_steps > 0 {
             let advice = "set model.ordering_steps = 0 to keep its layout";
             warnings.push(format!(
                 "the map in model.from will be ordered again; {advice}"
@@ -164,10 +168,10 @@ struct Map {
 impl Map {
     fn new(options: &Table) -> Result<Self, TableError> {
         Ok(Self {
-            rows: options.value("model.rows")?,
-            columns: options.value("model.columns")?,
-            final_radius: options.value("model.radius")?,
-            ordering_steps: options.value("model.ordering_steps")?,
+            rows: options.value(ROWS)?,
+            columns: options.value(COLUMNS)?,
+            final_radius: options.value(RADIUS)?,
+            ordering_steps: options.value(ORDERING_STEPS)?,
         })
     }
 

@@ -56,7 +56,7 @@ fn check_gradients_with(
         values: initial_values.into_iter().map(f64::from).collect(),
         rng: &rng,
         rate: model
-            .optional("model.dropout")
+            .optional(muster_models::families::gpt::DROPOUT)
             .expect("a dropout rate")
             .unwrap_or(0.0),
     };

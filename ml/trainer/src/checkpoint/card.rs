@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::best::Score;
 use crate::data::Dataset;
 use crate::flat_params::Layout;
+use crate::keys;
 use crate::recipe::Recipe;
 
 /// A model's architecture, inputs and training results.
@@ -65,7 +66,7 @@ impl ModelCard {
         let data = &recipe.data;
         let vocabulary = data.format.is_tokens().then_some(data.num_classes);
         // Rows at inference time may have missing values even if the training data had none.
-        let fill = table.get("data.missing").and_then(|text| match text {
+        let fill = table.get(keys::data::MISSING).and_then(|text| match text {
             "mean" => Some(MissingValues::Mean),
             "drop" => Some(MissingValues::Drop),
             number => number.parse().ok().map(MissingValues::Value),
@@ -87,7 +88,7 @@ impl ModelCard {
                 None if is_version_1 => 1,
                 None => 2,
             },
-            family: table.get("model.family")?.to_owned(),
+            family: table.get(keys::model::FAMILY)?.to_owned(),
             // A saved model is the same wherever its job and its inputs came from.
             settings: table
                 .iter()
@@ -128,7 +129,7 @@ impl ModelCard {
     /// Returns the label of the training file's encoding, unless that was plain UTF-8.
     #[must_use]
     pub fn encoding(&self) -> Option<String> {
-        stored_encoding(self.settings.get("data.reading")?)
+        stored_encoding(self.settings.get(keys::data::READING.path())?)
     }
 
     /// Opens new data as inputs to this model. Returns `None` if the model reads tokens, or has too

@@ -13,6 +13,7 @@ use safetensors::tensor::{Dtype, SafeTensors};
 
 use super::raw::{self, BEST_VECTOR, FoundSlices, Header, METADATA_KEY, Shapes};
 use super::{Bytes, CheckpointError, FileKind, ModelCard, NamedTensor, file_ref, map_verified};
+use crate::keys;
 
 /// The metadata key in an exported file for the BLAKE3 hash of its card and tensors.
 const HASH_KEY: &str = "muster.blake3";
@@ -405,7 +406,7 @@ pub fn export(
     mut tensors: Vec<NamedTensor<'_>>,
 ) -> Result<(), CheckpointError> {
     card.settings
-        .retain(|key, _| !matches!(key.as_str(), "data.source" | "model.from"));
+        .retain(|key, _| key != keys::data::SOURCE.path() && key != keys::model::FROM.path());
     tensors.sort_by(|a, b| a.name.cmp(&b.name));
     let card = card.to_json();
     let mut hasher = ModelHasher::new(&card);

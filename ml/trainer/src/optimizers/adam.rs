@@ -3,38 +3,19 @@
 //! `m += (1-beta1)*(g-m); v = beta2*v + (1-beta2)*g*g;
 //! p -= lr/(1-beta1^t) * m / (sqrt(v)/sqrt(1-beta2^t) + epsilon)`
 
-use std::ops::Bound::Included;
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Affects, Key};
 use muster_cluster::job::{Table, TableError};
 
-use super::{OptimizerDefinition, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update};
+use crate::keys::optimizer::{BETA1, BETA2, EPSILON, WEIGHT_DECAY};
 
 /// The entry for Adam in [`ALL`](super::ALL).
 pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "adam",
-    keys: &[
-        weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
-        BETA1,
-        BETA2,
-        EPSILON,
-    ],
+    keys: &[WEIGHT_DECAY.key, BETA1.key, BETA2.key, EPSILON.key],
     rule: |table| Ok(Arc::new(Adam(Moments::from_table(table)?))),
 };
-
-pub(super) const BETA1: Key = Key::fraction("beta1", "0.9")
-    .default_to_example()
-    .affects(Affects::Steps)
-    .about("Decay rate of the first moment estimate.");
-pub(super) const BETA2: Key = Key::fraction("beta2", "0.999")
-    .default_to_example()
-    .affects(Affects::Steps)
-    .about("Decay rate of the second moment estimate.");
-pub(super) const EPSILON: Key = Key::number("epsilon", Included(1e-30), Included(1.0), "1e-8")
-    .default_to_example()
-    .affects(Affects::Steps)
-    .about("Added to the square root of the second moment for numerical stability.");
 
 /// The Adam update rule.
 #[derive(Clone, Copy, Debug)]
@@ -65,9 +46,9 @@ impl Default for Moments {
 impl Moments {
     pub(super) fn from_table(table: &Table) -> Result<Self, TableError> {
         Ok(Self {
-            beta1: table.value("optimizer.beta1")?,
-            beta2: table.value("optimizer.beta2")?,
-            epsilon: table.value("optimizer.epsilon")?,
+            beta1: table.value(BETA1)?,
+            beta2: table.value(BETA2)?,
+            epsilon: table.value(EPSILON)?,
         })
     }
 }

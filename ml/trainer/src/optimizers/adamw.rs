@@ -3,20 +3,21 @@
 
 use std::sync::Arc;
 
-use super::adam::{BETA1, BETA2, EPSILON, Moments, Scalars};
-use super::{OptimizerDefinition, Rule, Update, weight_decay};
+use super::adam::{Moments, Scalars};
+use super::{OptimizerDefinition, Rule, Update};
+use crate::keys::optimizer::{BETA1, BETA2, EPSILON, WEIGHT_DECAY};
 
 /// The entry for AdamW in [`ALL`](super::ALL).
 pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "adamw",
     keys: &[
-        weight_decay(
-            "0.01",
-            "Decoupled weight decay, applied separately from the gradient.",
-        ),
-        BETA1,
-        BETA2,
-        EPSILON,
+        WEIGHT_DECAY
+            .key
+            .example("0.01")
+            .about("Decoupled weight decay, applied separately from the gradient."),
+        BETA1.key,
+        BETA2.key,
+        EPSILON.key,
     ],
     rule: |table| Ok(Arc::new(AdamW(Moments::from_table(table)?))),
 };

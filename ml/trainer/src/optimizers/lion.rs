@@ -5,31 +5,28 @@
 
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Affects, Key};
-
-use super::{OptimizerDefinition, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update};
+use crate::keys::optimizer::{BETA1, BETA2, WEIGHT_DECAY};
 
 /// The entry for Lion in [`ALL`](super::ALL).
 pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "lion",
     keys: &[
-        weight_decay(
-            "0.0",
-            "Decoupled weight decay, applied separately from the gradient.",
-        ),
-        Key::fraction("beta1", "0.9")
-            .default_to_example()
-            .affects(Affects::Steps)
+        WEIGHT_DECAY
+            .key
+            .about("Decoupled weight decay, applied separately from the gradient."),
+        BETA1
+            .key
             .about("Weight of the gradient's moving average in the update direction."),
-        Key::fraction("beta2", "0.99")
-            .default_to_example()
-            .affects(Affects::Steps)
+        BETA2
+            .key
+            .example("0.99")
             .about("Decay rate of the gradient's moving average."),
     ],
     rule: |table| {
         Ok(Arc::new(Lion {
-            beta1: table.value("optimizer.beta1")?,
-            beta2: table.value("optimizer.beta2")?,
+            beta1: table.value(BETA1)?,
+            beta2: table.value(BETA2)?,
         }))
     },
 };

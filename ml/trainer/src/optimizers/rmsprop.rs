@@ -3,42 +3,39 @@
 //!
 //! `g += decay*p; s = alpha*s + (1-alpha)*g*g; v = momentum*v + g/(sqrt(s) + epsilon); p -= lr*v`
 
-use std::ops::Bound::Included;
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Affects, Key};
+use muster_cluster::job::{Affects, Key, TypedKey};
 
-use super::{OptimizerDefinition, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update};
+use crate::keys::optimizer::{EPSILON, MOMENTUM, WEIGHT_DECAY};
 
 /// The entry for RMSprop in [`ALL`](super::ALL).
 pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "rmsprop",
     keys: &[
-        weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
-        Key::fraction("alpha", "0.99")
-            .default_to_example()
-            .affects(Affects::Steps)
-            .about("Decay rate of the moving average of squared gradients."),
-        Key::number("epsilon", Included(1e-30), Included(1.0), "1e-8")
-            .default_to_example()
-            .affects(Affects::Steps)
+        WEIGHT_DECAY.key,
+        ALPHA.key,
+        EPSILON
+            .key
             .about("Added to the root mean square of the gradient for numerical stability."),
-        // With momentum 0 there is no momentum buffer, so a resumed job cannot turn momentum on or
-        // off.
-        Key::fraction("momentum", "0.0")
-            .default_to_example()
-            .affects(Affects::Steps)
-            .incompatible_at("0.0")
-            .about("Momentum factor: the fraction of the previous update that is carried over."),
+        MOMENTUM.key,
     ],
     rule: |table| {
         Ok(Arc::new(RmsProp {
-            alpha: table.value("optimizer.alpha")?,
-            epsilon: table.value("optimizer.epsilon")?,
-            momentum: table.value("optimizer.momentum")?,
+            alpha: table.value(ALPHA)?,
+            epsilon: table.value(EPSILON)?,
+            momentum: table.value(MOMENTUM)?,
         }))
     },
 };
+
+const ALPHA: TypedKey<f64> = TypedKey::new(
+    Key::fraction("optimizer.alpha", "0.99")
+        .default_to_example()
+        .affects(Affects::Steps)
+        .about("Decay rate of the moving average of squared gradients."),
+);
 
 /// The RMSprop update rule.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Affects, Key};
-use muster_cluster::job::{Table, TableError};
+use muster_cluster::job::{Key, Table, TableError};
 
 #[cfg(feature = "cube")]
 pub use crate::device::{DeviceUpdate, UpdatedTensors};
@@ -70,15 +69,4 @@ pub trait Rule: fmt::Debug + Send + Sync {
     ) -> Option<UpdatedTensors> {
         None
     }
-}
-
-/// Builds the `weight_decay` key. Each optimizer declares it separately because the defaults
-/// differ.
-#[must_use]
-pub const fn weight_decay(default: &'static str, about: &'static str) -> Key {
-    use std::ops::Bound::Included;
-    Key::number("weight_decay", Included(0.0), Included(1e6), default)
-        .default_to_example()
-        .affects(Affects::Steps)
-        .about(about)
 }

@@ -5,25 +5,15 @@
 
 use std::sync::Arc;
 
-use muster_cluster::job::key::{Affects, Key};
-
-use super::{OptimizerDefinition, Rule, Update, weight_decay};
+use super::{OptimizerDefinition, Rule, Update};
+use crate::keys::optimizer::{MOMENTUM, WEIGHT_DECAY};
 
 /// The entry for SGD in [`ALL`](super::ALL).
 pub const DEFINITION: OptimizerDefinition = OptimizerDefinition {
     name: "sgd",
-    keys: &[
-        weight_decay("0.0", "Weight decay, added to the gradient (L2 penalty)."),
-        // With momentum 0 there is no momentum buffer, so a resumed job cannot turn momentum on or
-        // off.
-        Key::fraction("momentum", "0.0")
-            .default_to_example()
-            .affects(Affects::Steps)
-            .incompatible_at("0.0")
-            .about("Momentum factor: the fraction of the previous update that is carried over."),
-    ],
+    keys: &[WEIGHT_DECAY.key, MOMENTUM.key],
     rule: |table| {
-        let momentum = table.value("optimizer.momentum")?;
+        let momentum = table.value(MOMENTUM)?;
         Ok(Arc::new(Sgd { momentum }))
     },
 };

@@ -28,7 +28,7 @@ use muster_proto::v1;
 use muster_rank_engine::audit::{self, Hash};
 use muster_rank_engine::{RankError, fatal};
 use muster_trainer::recipe::Recipe;
-use muster_trainer::{ShardMetadata, Trainer, Vector, log_warning};
+use muster_trainer::{ShardMetadata, Trainer, Vector, keys, log_warning};
 
 use crate::prepare::{Build, new_trainer};
 use folder::Folder;
@@ -57,7 +57,7 @@ pub(super) fn select(
     recipe: &Recipe,
 ) -> Result<KernelSelection, RankError> {
     // Activation checkpointing uses different kernels, so that setting is part of the cache key.
-    let recompute = recipe.table.get("train.recompute").unwrap_or_default();
+    let recompute = recipe.table.get(keys::train::RECOMPUTE).unwrap_or_default();
     let partition = spec.workers.partition;
     let partitioned = if partition.is_partitioned() {
         " divided"

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_cluster::job::{Affects, keys};
+use muster_cluster::job::Affects;
+use muster_job::keys;
 use muster_program::snapshot::FileKind;
 use muster_runs::job_record::JobRecord;
 
@@ -88,7 +89,7 @@ fn is_relevant(job: &JobRecord, name: &str) -> bool {
     [
         keys::program::FOLDER.path(),
         keys::program::GROUP_SIZE.path(),
-        "data.source",
+        keys::data::SOURCE.path(),
     ]
     .contains(&name)
         || entries.any(|(key, entry)| key == name && entry.affects != Affects::Nothing)

@@ -11,6 +11,7 @@ use muster_inference::evaluate::Samples;
 use muster_inference::groups::{Groups, evaluate_groups};
 use muster_inference::subset::Subset;
 use muster_inference::{Model, Objective};
+use muster_job::keys;
 
 use super::html::{self, Figures};
 use super::report::Report;
@@ -69,7 +70,11 @@ impl Analyses {
         }
         let mut figures = Figures::default();
         if let Some(file) = &self.html {
-            let source = model.card().settings.get("data.source").map(Path::new);
+            let source = model
+                .card()
+                .settings
+                .get(keys::data::SOURCE.path())
+                .map(Path::new);
             let inputs = [Some(&*arguments.model), Some(samples.path()), source];
             check_output(file, inputs.into_iter().flatten())?;
             figures.name = arguments.model.display().to_string();

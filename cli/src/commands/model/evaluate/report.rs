@@ -7,6 +7,7 @@ use muster_inference::evaluate::{Evaluation, Samples};
 use muster_inference::groups::Groups;
 use muster_inference::subset::{Importance, Noise};
 use muster_inference::{Error, Model, Objective, OutputKind};
+use muster_job::keys;
 
 use crate::render::report::forecast_problem;
 
@@ -59,7 +60,7 @@ impl<'a> Report<'a> {
 
     /// Describes the evaluated samples, such as `30 validation rows`.
     pub(super) fn describe_samples(&self) -> String {
-        let holdout = self.model.card().settings.get("data.holdout");
+        let holdout = self.model.card().settings.get(keys::data::HOLDOUT.path());
         let set = match self.samples {
             Samples::All(_) => "",
             _ if holdout.is_some_and(|text| text.parse() == Ok(0.0)) => " training",

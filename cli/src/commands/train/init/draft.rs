@@ -72,7 +72,7 @@ impl DraftOptions<'_> {
             ),
         );
         for (key, value) in self.reading.settings() {
-            data += &format!("{key} = {value}\n");
+            data += &format!("{} = {value}\n", key.name);
         }
         Ok(self.render(&report, &model, &data))
     }
@@ -123,7 +123,7 @@ impl DraftOptions<'_> {
             hints.label = Some(Label::Number(index + 1));
         }
         for (key, value) in self.reading.settings() {
-            data += &format!("{key} = {value}\n");
+            data += &format!("{} = {value}\n", key.name);
         }
         if let (Some(sheet), None) = (&report.sheet, &hints.table.layout.sheet) {
             data += &with_comment(

@@ -1,8 +1,9 @@
 //! The options of `muster init` that say how to read a table. Each sets a key of `[data]`.
 
 use clap::Args;
-use muster_cluster::job::{JobDraft, Override};
+use muster_cluster::job::{JobDraft, Key, Override};
 use muster_data::{DataHints, Format};
+use muster_job::keys;
 use serde_json::json;
 
 use crate::commands::train::data::toml_value;
@@ -39,23 +40,32 @@ pub(super) struct ReadingFlags {
 
 impl ReadingFlags {
     /// Returns the keys that the options set, with their TOML values.
-    pub(super) fn settings(&self) -> impl Iterator<Item = (&'static str, String)> {
+    pub(super) fn settings(&self) -> impl Iterator<Item = (Key, String)> {
         let list = |items: &[String]| (!items.is_empty()).then(|| json!(items).to_string());
         let settings = [
             (
-                "encoding",
+                keys::data::ENCODING.key,
                 self.encoding.as_ref().map(|label| json!(label).to_string()),
             ),
             (
-                "sheet",
+                keys::data::SHEET.key,
                 self.sheet.as_ref().map(|name| json!(name).to_string()),
             ),
-            ("header_line", self.header_line.map(|line| line.to_string())),
-            ("types", list(&self.types)),
-            ("keep", list(&self.keep)),
-            ("missing", self.missing.as_deref().map(toml_value)),
-            ("unlabelled", self.unlabelled.as_deref().map(toml_value)),
-            ("gaps", self.gaps.as_deref().map(toml_value)),
+            (
+                keys::data::HEADER_LINE.key,
+                self.header_line.map(|line| line.to_string()),
+            ),
+            (keys::data::TYPES.key, list(&self.types)),
+            (keys::data::KEEP.key, list(&self.keep)),
+            (
+                keys::data::MISSING.key,
+                self.missing.as_deref().map(toml_value),
+            ),
+            (
+                keys::data::UNLABELLED.key,
+                self.unlabelled.as_deref().map(toml_value),
+            ),
+            (keys::data::GAPS.key, self.gaps.as_deref().map(toml_value)),
         ];
         settings
             .into_iter()
@@ -66,7 +76,7 @@ impl ReadingFlags {
     pub(super) fn hints(&self) -> Result<DataHints, Failure> {
         let overrides = self
             .settings()
-            .map(|(key, value)| Override::parse(&format!("data.{key}={value}")));
+            .map(|(key, value)| Override::parse(&format!("{}={value}", key.path)));
         let overrides = overrides.collect::<Result<Vec<_>, _>>()?;
         let defaults = "[data]\nstandardize = true\nmissing = \"mean\"\nunlabelled = \"drop\"";
         let draft = JobDraft::parse(
@@ -81,11 +91,11 @@ impl ReadingFlags {
 
     /// Rejects the options that the data's format lacks.
     pub(super) fn check_format(&self, format: &Format) -> Result<(), Failure> {
-        let is_known = |name: &str| format.keys.iter().any(|key| key.name == name);
+        let is_known = |key: &Key| format.keys.iter().any(|known| known.path == key.path);
         match self.settings().find(|(key, _)| !is_known(key)) {
             Some((key, _)) => Err(Failure::bad_input(format!(
-                "data.{key} applies to tables, but the data is read as {}; remove its option",
-                format.name
+                "{} applies to tables, but the data is read as {}; remove its option",
+                key.path, format.name
             ))),
             None => Ok(()),
         }

@@ -2,18 +2,19 @@
 
 use std::fmt::Write as _;
 
+use muster_job::keys;
+
 use crate::commands::train::data::toml_value;
-use muster_cluster::job::keys;
 
 /// The general defaults, as `(key, value, comment)`.
 const GENERAL: [(&str, &str, &str); 8] = [
     (
-        "data.holdout",
+        keys::data::HOLDOUT.path(),
         "0.2",
         "The fraction of the samples reserved for validation.",
     ),
     (
-        "train.global_batch_size",
+        keys::train::GLOBAL_BATCH_SIZE.path(),
         "32",
         "Each step's batch is split into shards. Their number is the maximum number of ranks.",
     ),
@@ -24,10 +25,10 @@ const GENERAL: [(&str, &str, &str); 8] = [
         "Validation runs once per epoch, and the best parameters are kept.\n\
          Early stopping: training ends after `patience` evaluations in a row without improvement.",
     ),
-    ("train.best", "loss", ""),
-    ("train.patience", "10", ""),
-    ("optimizer.kind", "adamw", ""),
-    ("optimizer.learning_rate", "0.001", ""),
+    (keys::train::BEST.path(), "loss", ""),
+    (keys::train::PATIENCE.path(), "10", ""),
+    (keys::optimizer::KIND.path(), "adamw", ""),
+    (keys::optimizer::LEARNING_RATE.path(), "0.001", ""),
 ];
 
 /// The settings, as `(key, value, comment)`.
@@ -43,7 +44,7 @@ impl Training {
                 .any(|stop| stop.path == key)
         };
         if family_defaults.iter().any(|(key, _)| is_stop(key)) {
-            settings.retain(|(key, ..)| !is_stop(key) && *key != "train.patience");
+            settings.retain(|(key, ..)| !is_stop(key) && *key != keys::train::PATIENCE.path());
         }
         for &(key, value) in family_defaults {
             let comment = if is_stop(key) {
@@ -68,10 +69,10 @@ impl Training {
             100_000.. => "2048",
         };
         for (key, value, _) in &mut self.0 {
-            match *key {
-                "train.global_batch_size" => *value = batch_size,
-                "optimizer.learning_rate" => *value = "0.003",
-                _ => {}
+            if *key == keys::train::GLOBAL_BATCH_SIZE.path() {
+                *value = batch_size;
+            } else if *key == keys::optimizer::LEARNING_RATE.path() {
+                *value = "0.003";
             }
         }
     }

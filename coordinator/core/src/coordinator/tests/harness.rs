@@ -9,7 +9,7 @@ use muster_cluster::command::{Command, SUBMISSION_RULES_VERSION, Submission};
 use muster_cluster::job::spec::{
     CheckpointInterval, CheckpointSpec, DeviceSpec, Partition, Redundancy, StopSpec, WorkersSpec,
 };
-use muster_cluster::job::{Affects, Error, JobSpec, Table, TrainingSettings};
+use muster_cluster::job::{Affects, Error, JobSpec, Table, TrainingSettings, keys};
 use muster_cluster::segments::NUM_SEGMENTS;
 use muster_consensus::{Entry, HardState};
 use muster_proto::convert::LogEntry;
@@ -479,7 +479,9 @@ pub(super) fn resolve_job(
     Ok(JobSpec {
         name,
         owner: submission.owner.clone(),
-        num_shards: table.value("train.logical_shards").map_err(invalid_job)?,
+        num_shards: table
+            .value(keys::train::LOGICAL_SHARDS)
+            .map_err(invalid_job)?,
         stop: StopSpec::from_table(&table).map_err(invalid_job)?,
         workers,
         checkpoint,

@@ -36,7 +36,7 @@ use self::label::Candidates;
 use self::problems::width_problem;
 use self::text_columns::TextColumns;
 use self::types::Types;
-use super::options::{Label, Options, ParserVersion};
+use super::options::{Label, Options};
 use super::records::MAX_FIELDS;
 use super::repeated_names;
 use super::settings::ParseSettings;
@@ -46,7 +46,9 @@ use crate::encoding;
 use crate::error::DataError;
 use crate::findings::Inspection;
 use crate::head::FileHead;
+use crate::keys;
 use crate::objective::Objective;
+use crate::parser_version::ParserVersion;
 use crate::source::{Layout, Source};
 
 /// Whether a file is a single column of numbers. Format detection reports such a file as text, but
@@ -115,7 +117,13 @@ pub(super) fn choose_layout(
     let has_label = |layout: &Layout| {
         let dialect = detect_dialect(Source::new(path, Some(layout)), encoding_rs::UTF_8, options);
         dialect.is_ok_and(|dialect| {
-            label::find_column(dialect.names.as_deref(), dialect.width, "data.label", label).is_ok()
+            label::find_column(
+                dialect.names.as_deref(),
+                dialect.width,
+                keys::LABEL.path(),
+                label,
+            )
+            .is_ok()
         })
     };
     if has_label(layout) {

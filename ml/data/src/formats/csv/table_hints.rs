@@ -1,10 +1,11 @@
 //! The job keys for a table's layout, column types and missing labels.
 
-use muster_cluster::job::JobDraft;
 use muster_cluster::job::draft::Value;
+use muster_cluster::job::{JobDraft, TypedKey};
 use serde::Serialize;
 
 use crate::error::quoted;
+use crate::keys;
 use crate::source::{Keep, Layout};
 
 /// The hints that need parser version 4.
@@ -40,40 +41,45 @@ impl TableHints {
     pub(super) fn parse(draft: &JobDraft) -> Result<Self, (&'static str, String)> {
         Ok(Self {
             layout: Layout {
-                sheet: draft.text("data.sheet").map(str::to_owned),
-                header_line: match draft.value("data.header_line") {
+                sheet: draft.text(keys::SHEET).map(str::to_owned),
+                header_line: match draft.value(keys::HEADER_LINE) {
                     Some(Value::Integer(line)) => u64::try_from(*line).ok(),
                     _ => None,
                 },
-                keep: parse_list(draft, "keep", parse_keep, "totals, notes, errors or merged")?,
+                keep: parse_list(
+                    draft,
+                    keys::KEEP,
+                    parse_keep,
+                    "totals, notes, errors or merged",
+                )?,
                 ..Layout::default()
             },
             types: parse_list(
                 draft,
-                "types",
+                keys::TYPES,
                 parse_type,
                 "COLUMN=category or COLUMN=number",
             )?,
-            drops_unlabelled: draft.text("data.unlabelled") == Some("drop"),
-            fills_gaps: draft.text("data.gaps") == Some("previous"),
-            has_linear_path: draft.value("data.linear_path") == Some(&Value::Flag(true)),
+            drops_unlabelled: draft.text(keys::UNLABELLED) == Some("drop"),
+            fills_gaps: draft.text(keys::GAPS) == Some("previous"),
+            has_linear_path: draft.value(keys::LINEAR_PATH) == Some(&Value::Flag(true)),
         })
     }
 }
 
 fn parse_list<T>(
     draft: &JobDraft,
-    key: &'static str,
+    key: TypedKey<Vec<String>>,
     parse: fn(&str) -> Option<T>,
     expected: &str,
 ) -> Result<Vec<T>, (&'static str, String)> {
-    let Some(Value::TextList(items)) = draft.value(format!("data.{key}")) else {
+    let Some(Value::TextList(items)) = draft.value(key) else {
         return Ok(Vec::new());
     };
-    let problem = |item: &str| format!("data.{key} has {}; expected {expected}", quoted(item));
+    let problem = |item: &str| format!("{key} has {}; expected {expected}", quoted(item));
     items
         .iter()
-        .map(|item| parse(item).ok_or_else(|| (key, problem(item))))
+        .map(|item| parse(item).ok_or_else(|| (key.path(), problem(item))))
         .collect()
 }
 

@@ -1,6 +1,24 @@
 //! Data augmentation: random flips and crops of training images.
 
-use muster_cluster::job::{Table, TableError};
+use muster_cluster::job::{Affects, Key, Kind, Table, TableError, TypedKey};
+
+use super::preprocessing::MAX_SIDE;
+
+/// The key for [`Augmentation::flip`].
+pub const FLIP: TypedKey<bool> = TypedKey::new(
+    Key::of("data.flip", Kind::Flag, "false")
+        .default_to_example()
+        .affects(Affects::Steps)
+        .about("If true, flips each training image horizontally with probability 0.5."),
+);
+
+/// The key for [`Augmentation::crop`].
+pub const CROP: TypedKey<usize> = TypedKey::new(
+    Key::integer("data.crop", 0, MAX_SIDE as u64, "0")
+        .default_to_example()
+        .affects(Affects::Steps)
+        .about("Pads each training image by this many pixels, and crops it at a random position."),
+);
 
 /// The random changes that a job applies to each training image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,8 +38,8 @@ impl Augmentation {
     /// # Errors
     /// Returns an error if a value is invalid.
     pub fn from_table(table: &Table) -> Result<Option<Self>, TableError> {
-        let flip = table.optional("data.flip")?.unwrap_or(false);
-        let crop = table.optional("data.crop")?.unwrap_or(0);
+        let flip = table.optional(FLIP)?.unwrap_or(false);
+        let crop = table.optional(CROP)?.unwrap_or(0);
         Ok((flip || crop > 0).then_some(Self { flip, crop }))
     }
 

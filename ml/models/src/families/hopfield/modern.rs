@@ -16,9 +16,9 @@ pub(super) const PATTERNS: &str = "memory.patterns";
 
 /// Builds the network. It outputs the mean squared difference between each sample and its recall.
 pub(super) fn network(options: &Table, features: usize) -> Result<Network, TableError> {
-    let count = options.value("model.patterns")?;
-    let beta: f64 = options.value("model.beta")?;
-    let noise = options.value("model.noise")?;
+    let count = options.value(super::NUM_PATTERNS)?;
+    let beta = options.value(super::BETA)?;
+    let noise = options.value(super::NOISE)?;
     let mut network = Network::new();
     network.section("memory", [features, 1, 1], |layout| {
         let patterns =

@@ -1,6 +1,7 @@
 //! Reference implementations of the families' losses, as plain f64 loops. They are slow, but share
 //! only the parameter layout and the dropout masks with the code under test.
 
+use muster_models::families::gpt;
 use muster_trainer::job::Table;
 use muster_trainer::rng::ShardRng;
 use muster_trainer::{Batch, Inputs, Layout};
@@ -303,8 +304,8 @@ pub(crate) struct Gpt {
 impl Gpt {
     pub(crate) fn new(model: &Table) -> Self {
         Self {
-            heads: model.value("model.heads").expect("a number"),
-            context: model.value("model.context").expect("a number"),
+            heads: model.value(gpt::HEADS).expect("a number"),
+            context: model.value(gpt::CONTEXT).expect("a number") as usize,
         }
     }
 

@@ -13,7 +13,6 @@ use crate::formats::csv::cell::{
 use crate::formats::csv::decimals::{DecimalSeparators, Occurrence};
 use crate::formats::csv::ids::{MAX_IDS, MAX_ONE_HOT_CATEGORIES};
 use crate::formats::csv::names::{category_key, name_key};
-use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::settings::{ParseSettings, Separator};
@@ -21,6 +20,7 @@ use crate::formats::csv::thousands::{find_separator, ungroup};
 use crate::formats::csv::time::calendar::is_calendar_date;
 use crate::formats::csv::units::find_unit;
 use crate::humanize::format_integer;
+use crate::parser_version::ParserVersion;
 
 /// The maximum number of distinct strings in a feature. A column with more is assumed to hold
 /// identifiers, such as names, ticket numbers or addresses, unless the job declares a category.

@@ -11,8 +11,10 @@ use super::problems::{category_advice, feature_problem, is_index};
 use super::series::{Timeline, find_time_column};
 use super::task::Task;
 use crate::error::DataError;
-use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::options::Options;
+use crate::keys;
 use crate::objective::Objective;
+use crate::parser_version::ParserVersion;
 use crate::preprocessing::MissingValues;
 
 /// The feature columns of a table.
@@ -32,7 +34,7 @@ pub(super) fn listed(
     options: &Options<'_>,
 ) -> Result<Vec<usize>, DataError> {
     let names = dialect.names.as_deref();
-    let find = |name: &String| find_column(names, dialect.width, "data.columns", name);
+    let find = |name: &String| find_column(names, dialect.width, keys::COLUMNS.path(), name);
     let columns: Result<_, _> = options.columns.iter().map(find).collect();
     columns.map_err(|problem| DataError::unsuitable(path, problem))
 }

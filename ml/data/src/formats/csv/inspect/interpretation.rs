@@ -14,11 +14,12 @@ use crate::findings::Inspection;
 use crate::formats::csv::cell::parse_any_number;
 use crate::formats::csv::decimals::DecimalSeparators;
 use crate::formats::csv::ids::{MAX_ID_BYTES, MAX_ONE_HOT_CATEGORIES, stored_bytes};
-use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::{MAX_SETTINGS_BYTES, ParseSettings};
 use crate::formats::csv::write::count_rows;
 use crate::humanize::{format_count, format_integer};
 use crate::objective::Objective;
+use crate::parser_version::ParserVersion;
 use crate::preprocessing::MissingValues;
 
 /// The reason why a table is unusable: the offending line, or 0 if there is none, and a message.

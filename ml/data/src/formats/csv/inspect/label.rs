@@ -9,9 +9,11 @@ use super::header::LABEL_NAMES;
 use crate::error::{DataError, quoted};
 use crate::formats::csv::cell::{self, fold_case};
 use crate::formats::csv::names::name_key;
-use crate::formats::csv::options::{Label, Options, ParserVersion};
+use crate::formats::csv::options::{Label, Options};
 use crate::formats::csv::settings::Separator;
 use crate::humanize::format_count;
+use crate::keys;
+use crate::parser_version::ParserVersion;
 
 /// Less reliable names for the label column. They are used only for JSON Lines, where the label
 /// cannot be chosen by position.
@@ -196,8 +198,8 @@ fn explicit_column(dialect: &Dialect, label: &Label) -> Result<usize, String> {
     match label {
         Label::First => Ok(0),
         Label::Last => Ok(width - 1),
-        Label::Number(number) => find_column(None, width, "data.label", &number.to_string()),
-        Label::Name(name) => find_label(dialect, "data.label", name),
+        Label::Number(number) => find_column(None, width, keys::LABEL.path(), &number.to_string()),
+        Label::Name(name) => find_label(dialect, keys::LABEL.path(), name),
     }
 }
 

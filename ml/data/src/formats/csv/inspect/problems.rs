@@ -4,9 +4,10 @@ use super::columns::{ColumnProfile, MAX_CLASSES, MAX_DISTINCT_STRINGS, Table, Ty
 use super::dialect::Dialect;
 use crate::error::quoted;
 use crate::formats::csv::cell::parse_number;
-use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::rows::{missing_label_problem, missing_value_problem};
 use crate::humanize::{format_count, format_integer};
+use crate::parser_version::ParserVersion;
 
 pub(super) fn width_problem(dialect: &Dialect, options: &Options<'_>, actual: usize) -> String {
     match options.num_features {

@@ -3,7 +3,6 @@
 use super::evidence::Evidence;
 use crate::error::DataError;
 use crate::formats::csv::cell::parse_any_number;
-use crate::formats::csv::options::ParserVersion;
 use crate::formats::csv::records::Record;
 use crate::formats::csv::rows::open_records;
 use crate::formats::csv::series_ids::SeriesIds;
@@ -11,6 +10,7 @@ use crate::formats::csv::settings::ParseSettings;
 use crate::formats::csv::thousands::ungroup;
 use crate::formats::csv::time::calendar::{Spacing, simplify};
 use crate::formats::csv::time::{Steps, TimeOrder};
+use crate::parser_version::ParserVersion;
 
 /// Groups of rows that are shorter on average are not detected as series.
 const MIN_MEAN_LENGTH: u64 = 8;

@@ -8,13 +8,15 @@ use super::problems::is_index;
 use super::scan::{Scan, Scanner};
 use crate::error::DataError;
 use crate::forecast::Forecast;
-use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::ParseSettings;
 use crate::formats::csv::time::{
     BLANK_LINE_PROBLEM, TIME_NAMES, WEAK_TIME_NAMES, invalid_time_problem, is_date,
     subdivision_names,
 };
 use crate::humanize::{format_count, format_integer};
+use crate::keys;
+use crate::parser_version::ParserVersion;
 use crate::preprocessing::{Field, MissingValues};
 use crate::series::Series;
 
@@ -117,7 +119,12 @@ impl Timeline {
             targets,
         };
         let find_series_column = |name: &String| {
-            let index = find_column(dialect.names.as_deref(), dialect.width, "data.series", name)?;
+            let index = find_column(
+                dialect.names.as_deref(),
+                dialect.width,
+                keys::SERIES.path(),
+                name,
+            )?;
             if targets.contains(&index) || time == Some(index) {
                 Err(format!(
                     "data.series includes {}, which is the time or a target; list the columns \

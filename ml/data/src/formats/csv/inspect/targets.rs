@@ -7,10 +7,12 @@ use super::header::LABEL_NAMES;
 use super::label::find_label;
 use super::series::find_time_column;
 use crate::error::quoted;
-use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::Separator;
 use crate::formats::csv::units;
 use crate::humanize::format_rounded;
+use crate::keys;
+use crate::parser_version::ParserVersion;
 
 /// Common names for a quantity that is predicted, most reliable first.
 pub(super) const TARGET_NAMES: [&str; 12] = [
@@ -115,7 +117,7 @@ pub(super) fn last_numeric(dialect: &Dialect, table: &Table) -> Option<usize> {
 pub(super) fn find(dialect: &Dialect, names: &[String]) -> Result<Vec<usize>, String> {
     let mut targets = Vec::new();
     for name in names {
-        let index = find_label(dialect, "data.targets", name)?;
+        let index = find_label(dialect, keys::TARGETS.path(), name)?;
         if targets.contains(&index) {
             let name = dialect.column_name(index);
             return Err(format!(

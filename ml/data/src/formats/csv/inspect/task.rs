@@ -6,9 +6,10 @@ use super::label::{self, Classes, WEAK_LABEL_NAMES};
 use super::series::{Timeline, find_time_column};
 use super::targets;
 use crate::error::DataError;
-use crate::formats::csv::options::{ParserVersion, RegressionRule};
+use crate::formats::csv::options::RegressionRule;
 use crate::formats::csv::settings::ParseSettings;
 use crate::objective::Objective;
+use crate::parser_version::ParserVersion;
 
 /// In a time series with other features, integers with a smaller range are classes, such as ratings.
 const MIN_COUNT_RANGE: f64 = 6.0;

@@ -13,6 +13,7 @@ use super::text_columns::TextColumns;
 use crate::error::{DataError, quoted};
 use crate::formats::csv::options::Options;
 use crate::formats::csv::table_hints::ColumnType;
+use crate::keys;
 
 /// A text column with at most this many distinct decimals holds codes, if they repeat.
 const MAX_DECIMAL_CODES: usize = 20;
@@ -34,8 +35,13 @@ impl Types {
     ) -> Result<Self, DataError> {
         let mut types = Self::default();
         for (name, kind) in &options.table.types {
-            let index = find_column(dialect.names.as_deref(), dialect.width, "data.types", name)
-                .map_err(|problem| DataError::unsuitable(path, problem))?;
+            let index = find_column(
+                dialect.names.as_deref(),
+                dialect.width,
+                keys::TYPES.path(),
+                name,
+            )
+            .map_err(|problem| DataError::unsuitable(path, problem))?;
             types.listed.insert(index, *kind);
         }
         Ok(types)

@@ -8,9 +8,10 @@ use super::guess::ColumnKind;
 use super::label::Classes;
 use crate::error::quoted;
 use crate::formats::csv::cell::fold_case;
-use crate::formats::csv::options::{Options, ParserVersion};
+use crate::formats::csv::options::Options;
 use crate::formats::csv::settings::ParseSettings;
 use crate::humanize::{format_count, format_integer, format_rounded};
+use crate::parser_version::ParserVersion;
 
 /// Features whose maximum values differ by more than this factor train at very different rates.
 const MAX_SCALE_RATIO: f64 = 1000.0;
