@@ -79,7 +79,7 @@ macro_rules! conformance {
 conformance!(
     every_world_size_matches_the_tree_sum_bitwise,
     million_elements_match_the_tree_sum_bitwise,
-    all_gather_send_and_broadcast_preserve_payloads,
+    all_gather_and_send_preserve_payloads,
     vectors_of_any_length_arrive_bitwise_identical,
     wrong_vector_length_is_a_protocol_error,
     simultaneous_sends_do_not_deadlock,
@@ -266,7 +266,7 @@ fn million_elements_match_the_tree_sum_bitwise(driver: Driver) {
     }
 }
 
-fn all_gather_send_and_broadcast_preserve_payloads(driver: Driver) {
+fn all_gather_and_send_preserve_payloads(driver: Driver) {
     // Cover an empty message, messages smaller and larger than a frame, and an exact multiple of
     // the frame size.
     let make_bytes = |rank: u32, len: usize| -> Vec<u8> {
@@ -285,10 +285,6 @@ fn all_gather_send_and_broadcast_preserve_payloads(driver: Driver) {
                     .map(|r| make_bytes(r, len + r as usize))
                     .collect::<Vec<_>>()
             );
-            let from_2 = group
-                .broadcast(RankId(2), make_bytes(rank, len), TIMEOUT)
-                .expect("broadcast");
-            assert_eq!(from_2, make_bytes(2, len));
             // Send two messages around the ring, and receive them after a collective operation.
             let next = (rank + 1) % 3;
             let previous = (rank + 2) % 3;

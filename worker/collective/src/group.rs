@@ -230,8 +230,6 @@ impl Group {
                 return Ok(None);
             }
         }
-        self.counters.frames_received += 1;
-        self.counters.bytes_received += frame.num_bytes() as u64;
         match &frame.body {
             Body::Message(part) => self.buffer_message_part(from, part).map(|()| None),
             Body::Goodbye(cause) => {
@@ -307,11 +305,9 @@ impl Group {
     }
 
     fn transmit(&mut self, to: RankId, frame: Frame, when_full: WhenFull) -> Result<(), PushError> {
-        let num_bytes = frame.num_bytes() as u64;
         let sent = self.transport.send(to, frame, when_full);
         if sent != Err(PushError::Full) {
             self.counters.frames_sent += 1;
-            self.counters.bytes_sent += num_bytes;
         }
         sent
     }

@@ -86,7 +86,6 @@ impl Communicator {
         &self,
         transfer: &Transfer,
         stream: RawStream,
-        size: usize,
     ) -> Result<(), DeviceTransportError> {
         let functions = &self.library.functions;
         match transfer {
@@ -103,7 +102,7 @@ impl Communicator {
                 self.check("ncclGroupEnd", code)
             }
             Transfer::AllReduce { input, output } => {
-                check_lengths(*input, *output, 1, "an all-reduce")?;
+                check_lengths(*input, *output)?;
                 let from = source(*input);
                 let into = target(*output);
                 let count = input.num_elements;
@@ -114,27 +113,6 @@ impl Communicator {
                     (functions.all_reduce)(from, into, count, FLOAT32, SUM, self.raw, stream)
                 };
                 self.check("ncclAllReduce", code)
-            }
-            Transfer::ReduceScatter { input, output } => {
-                check_lengths(*output, *input, size, "a reduce-scatter")?;
-                let from = source(*input);
-                let into = target(*output);
-                let count = output.num_elements;
-                // SAFETY: as above; the input has one part of the output's length per rank.
-                let code = unsafe {
-                    (functions.reduce_scatter)(from, into, count, FLOAT32, SUM, self.raw, stream)
-                };
-                self.check("ncclReduceScatter", code)
-            }
-            Transfer::AllGather { input, output } => {
-                check_lengths(*input, *output, size, "an all-gather")?;
-                let from = source(*input);
-                let into = target(*output);
-                let count = input.num_elements;
-                // SAFETY: as above; the output has one part of the input's length per rank.
-                let code =
-                    unsafe { (functions.all_gather)(from, into, count, FLOAT32, self.raw, stream) };
-                self.check("ncclAllGather", code)
             }
         }
     }
@@ -227,21 +205,13 @@ fn address(region: Region) -> usize {
     usize::try_from(region.address).expect("device addresses are as wide as host addresses")
 }
 
-/// Checks that `total` is `size` times as long as `part`.
-fn check_lengths(
-    part: Region,
-    total: Region,
-    size: usize,
-    detail: &str,
-) -> Result<(), DeviceTransportError> {
-    let part = part.num_elements;
-    let total = total.num_elements;
-    if part.checked_mul(size) == Some(total) {
+/// Checks that the input and the output of an all-reduce have the same length.
+fn check_lengths(input: Region, output: Region) -> Result<(), DeviceTransportError> {
+    let input = input.num_elements;
+    let output = output.num_elements;
+    if input == output {
         return Ok(());
     }
-    let detail = format!(
-        "length mismatch in {detail} among {size} ranks: {total} elements in total, but {part} \
-         per rank"
-    );
+    let detail = format!("length mismatch in an all-reduce: {input} inputs, but {output} outputs");
     Err(DeviceTransportError::new(detail))
 }

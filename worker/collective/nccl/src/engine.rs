@@ -25,7 +25,6 @@ pub(super) struct NcclEngine {
     in_flight: VecDeque<Event>,
     spare_events: Vec<Event>,
     stream: Stream,
-    size: usize,
     num_completed: u64,
     _context: Context,
 }
@@ -48,7 +47,6 @@ impl NcclEngine {
             in_flight: VecDeque::new(),
             spare_events: Vec::new(),
             stream,
-            size: size as usize,
             num_completed: 0,
             _context: context,
         })
@@ -101,8 +99,7 @@ impl TransferEngine for NcclEngine {
             }
         }
         self.ordering.order(&self.stream)?;
-        self.communicator
-            .enqueue(transfer, self.stream.raw(), self.size)?;
+        self.communicator.enqueue(transfer, self.stream.raw())?;
         // NCCL may still be connecting the two ends on a background thread, and enqueues its
         // kernels only afterwards.
         if self.poll(stop, |engine| engine.communicator.is_settled())? {

@@ -113,23 +113,6 @@ pub(super) struct Functions {
         RawCommunicator,
         RawStream,
     ) -> c_int,
-    pub(super) reduce_scatter: unsafe extern "C" fn(
-        *const c_void,
-        *mut c_void,
-        usize,
-        c_int,
-        c_int,
-        RawCommunicator,
-        RawStream,
-    ) -> c_int,
-    pub(super) all_gather: unsafe extern "C" fn(
-        *const c_void,
-        *mut c_void,
-        usize,
-        c_int,
-        RawCommunicator,
-        RawStream,
-    ) -> c_int,
 }
 
 /// A loaded NCCL library. It is never unloaded, because its threads outlive the users of this type.
@@ -371,8 +354,6 @@ fn load(file: libloading::Library, location: &str) -> Result<Library, DeviceTran
         send: function!("ncclSend"),
         receive: function!("ncclRecv"),
         all_reduce: function!("ncclAllReduce"),
-        reduce_scatter: function!("ncclReduceScatter"),
-        all_gather: function!("ncclAllGather"),
     };
     // Never unload the library: the function pointers stay in use.
     std::mem::forget(file);

@@ -184,8 +184,6 @@ impl TransferEngine for SocketEngine {
 
 impl SocketEngine {
     fn execute(&mut self, transfer: &Transfer) -> Result<(), Error> {
-        let Membership { rank, size, .. } = self.group.membership();
-        let peer_ranks = || (0..size).map(RankId).filter(move |other| *other != rank);
         match transfer {
             Transfer::Exchange(ops) => {
                 let mut sent: Vec<(RankId, &[f32])> = Vec::new();
@@ -199,45 +197,16 @@ impl SocketEngine {
                 self.exchange(&sent, &mut received)
             }
             Transfer::AllReduce { input, output } => {
-                let sent: Vec<_> = peer_ranks().map(|to| (to, as_slice(*input))).collect();
-                self.sum_over_ranks(&sent, as_slice(*input), as_mut_slice(*output))
-            }
-            Transfer::ReduceScatter { input, output } => {
-                let len = output.num_elements;
-                let part = |owner: RankId| {
-                    let start = Membership::index(owner) * len;
-                    as_slice(input.slice(start..start + len))
-                };
-                let sent: Vec<_> = peer_ranks().map(|to| (to, part(to))).collect();
-                self.sum_over_ranks(&sent, part(rank), as_mut_slice(*output))
-            }
-            Transfer::AllGather { input, output } => {
-                let local_values = as_slice(*input);
-                let sent: Vec<_> = peer_ranks().map(|to| (to, local_values)).collect();
-                let mut received = Vec::new();
-                for (other, part) in (0..size).map(RankId).zip(0..) {
-                    let start = part * local_values.len();
-                    let into = as_mut_slice(output.slice(start..start + local_values.len()));
-                    if other == rank {
-                        into.copy_from_slice(local_values);
-                    } else {
-                        received.push((other, into));
-                    }
-                }
-                self.exchange(&sent, &mut received)
+                self.all_reduce(as_slice(*input), as_mut_slice(*output))
             }
         }
     }
 
-    /// Receives a vector as long as `local_values` from every other rank, and sums them all in rank
-    /// order.
-    fn sum_over_ranks(
-        &mut self,
-        sent: &[(RankId, &[f32])],
-        local_values: &[f32],
-        output: &mut [f32],
-    ) -> Result<(), Error> {
+    /// Exchanges `local_values` with every other rank, and sums all ranks' values in rank order.
+    fn all_reduce(&mut self, local_values: &[f32], output: &mut [f32]) -> Result<(), Error> {
         let Membership { rank, size, .. } = self.group.membership();
+        let peers = (0..size).map(RankId).filter(|other| *other != rank);
+        let sent: Vec<_> = peers.map(|to| (to, local_values)).collect();
         let mut inputs = vec![vec![0.0; local_values.len()]; size as usize];
         inputs[Membership::index(rank)].copy_from_slice(local_values);
         let mut received: Vec<(RankId, &mut [f32])> = (0..size)
@@ -245,7 +214,7 @@ impl SocketEngine {
             .zip(inputs.iter_mut().map(Vec::as_mut_slice))
             .filter(|(other, _)| *other != rank)
             .collect();
-        self.exchange(sent, &mut received)?;
+        self.exchange(&sent, &mut received)?;
         output.fill(0.0);
         for values in &inputs {
             for (sum, value) in output.iter_mut().zip(values) {

@@ -42,20 +42,6 @@ pub enum Transfer {
         /// The sum, of the same length.
         output: Region,
     },
-    /// Sums the inputs of all ranks. Each rank receives one part of the result.
-    ReduceScatter {
-        /// This rank's input, with one part per rank.
-        input: Region,
-        /// This rank's part of the sum.
-        output: Region,
-    },
-    /// Concatenates the inputs of all ranks in rank order. Every rank receives the result.
-    AllGather {
-        /// This rank's input.
-        input: Region,
-        /// The inputs of all ranks: one part per rank.
-        output: Region,
-    },
 }
 
 /// The sequence number of a transfer on one [`DeviceTransport`]. Transfers complete in this order.

@@ -1,13 +1,11 @@
-//! The collective operations of a [`Group`]: all-reduce, all-gather, broadcast and barrier.
+//! The collective operations of a [`Group`]: all-reduce, all-gather and barrier.
 
 use std::time::Duration;
 
-use muster_cluster::RankId;
 use muster_cluster::tree::IndexRange;
 
 use super::Group;
 use crate::error::Error;
-use crate::membership::Membership;
 use crate::reduction::{Operation, Reduced};
 use crate::values::Values;
 
@@ -50,31 +48,6 @@ impl Group {
         Ok(self
             .run(Operation::exchange(bytes), None, timeout)?
             .into_gathered())
-    }
-
-    /// Sends the `bytes` of `root` to all ranks; other ranks' `bytes` are ignored. Like every
-    /// collective operation, it returns only after all ranks have started it.
-    ///
-    /// # Errors
-    /// Returns the same errors as [`Self::all_reduce`].
-    pub fn broadcast(
-        &mut self,
-        root: RankId,
-        bytes: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<Vec<u8>, Error> {
-        if root.0 >= self.membership.size {
-            return Err(self.no_such_rank(root));
-        }
-        let bytes = if root == self.membership.rank {
-            bytes
-        } else {
-            Vec::new()
-        };
-        let mut all_metadata = self
-            .run(Operation::exchange(bytes), None, timeout)?
-            .all_metadata;
-        Ok(all_metadata.swap_remove(Membership::index(root)).into())
     }
 
     /// Blocks until every rank has called this method.

@@ -4,19 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::frame::RejectReason;
 
-/// The traffic that a group has sent, received and rejected, as of its last operation.
+/// The traffic that a group has sent and rejected, as of its last operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// The number of peers connected through shared memory.
     pub num_shared_links: usize,
     /// The number of frames passed to the transport.
     pub frames_sent: u64,
-    /// The size of the sent frames in bytes, including headers.
-    pub bytes_sent: u64,
-    /// The number of accepted frames.
-    pub frames_received: u64,
-    /// The size of the accepted frames in bytes, including headers.
-    pub bytes_received: u64,
     /// The number of rejected frames and handshakes, by reason.
     pub refused: BTreeMap<RejectReason, u64>,
 }

@@ -151,29 +151,21 @@ fn region(values: &mut [f32]) -> Region {
 }
 
 #[test]
-fn reduce_scatter_then_all_gather_yields_the_full_sum() {
+fn all_reduce_yields_the_full_sum() {
     with_transports(3, |rank, transport| {
         let rank_value = rank.0 as f32;
         let mut input: Vec<f32> = (0_u8..6)
             .map(|index| f32::from(index) + 10.0 * rank_value)
             .collect();
-        let mut part = vec![0.0; 2];
-        let mut gathered = vec![0.0; 6];
-        let scatter = Transfer::ReduceScatter {
+        let mut sum = vec![0.0; 6];
+        let transfer = Transfer::AllReduce {
             input: region(&mut input),
-            output: region(&mut part),
+            output: region(&mut sum),
         };
-        let gather = Transfer::AllGather {
-            input: region(&mut part),
-            output: region(&mut gathered),
-        };
-        for transfer in [scatter, gather] {
-            let transfer_id = transport.begin(transfer).expect("the ranks are connected");
-            let is_complete = transport.wait(transfer_id, Duration::from_secs(30));
-            assert_eq!(is_complete, Ok(true));
-        }
-        assert_eq!(gathered, [30.0, 33.0, 36.0, 39.0, 42.0, 45.0]);
-        assert_eq!(part, gathered[2 * rank.0 as usize..][..2]);
+        let transfer_id = transport.begin(transfer).expect("the ranks are connected");
+        let is_complete = transport.wait(transfer_id, Duration::from_secs(30));
+        assert_eq!(is_complete, Ok(true));
+        assert_eq!(sum, [30.0, 33.0, 36.0, 39.0, 42.0, 45.0]);
     });
 }
 

@@ -286,18 +286,18 @@ impl State {
     fn match_collective(&mut self) -> bool {
         let head = |port: &Port| {
             let pending = port.queue.front().filter(|_| port.is_open())?;
-            match &pending.transfer {
+            match pending.transfer {
                 Transfer::Exchange(_) => None,
-                transfer => Some(transfer.clone()),
+                Transfer::AllReduce { input, output } => Some((input, output)),
             }
         };
-        let Some(transfers) = self.ports.iter().map(head).collect::<Option<Vec<_>>>() else {
+        let Some(regions) = self.ports.iter().map(head).collect::<Option<Vec<_>>>() else {
             return false;
         };
-        if transfers.is_empty() {
+        if regions.is_empty() {
             return false;
         }
-        let result = self.run_collective(&transfers);
+        let result = self.all_reduce(&regions);
         for port in &mut self.ports {
             port.queue.pop_front();
             match &result {
@@ -308,50 +308,26 @@ impl State {
         true
     }
 
-    fn run_collective(&self, transfers: &[Transfer]) -> Result<(), DeviceTransportError> {
-        let regions = |transfer: &Transfer| match transfer {
-            Transfer::AllReduce { input, output } => (0, *input, *output),
-            Transfer::ReduceScatter { input, output } => (1, *input, *output),
-            Transfer::AllGather { input, output } => (2, *input, *output),
-            Transfer::Exchange(_) => (3, Region::default(), Region::default()),
-        };
-        let regions: Vec<_> = transfers.iter().map(regions).collect();
-        let (kind, ..) = regions[0];
+    /// Runs an all-reduce. `regions` has the input and the output of each rank.
+    fn all_reduce(&self, regions: &[(Region, Region)]) -> Result<(), DeviceTransportError> {
         let mut inputs = Vec::new();
-        for (port, (other, input, _)) in self.ports.iter().zip(&regions) {
+        for (port, (input, _)) in self.ports.iter().zip(regions) {
             inputs.push(port.device.read(*input)?);
-            if *other != kind || inputs[0].len() != input.num_elements {
+            if inputs[0].len() != input.num_elements {
                 return Err(DeviceTransportError::new(
                     "the ranks are at different collectives",
                 ));
             }
         }
-        let result_values = match kind {
-            2 => inputs.concat(),
-            // Add in reverse rank order, so that the order differs from the tree's.
-            _ => inputs
-                .into_iter()
-                .rev()
-                .reduce(|mut sum, values| {
-                    let terms = sum.iter_mut().zip(values);
-                    terms.for_each(|(sum, value)| *sum += value);
-                    sum
-                })
-                .unwrap_or_default(),
-        };
-        let mut start = 0;
-        for (port, (_, _, output)) in self.ports.iter().zip(&regions) {
-            let end = start + output.num_elements;
-            let part = if kind == 1 {
-                result_values.get(start..end)
-            } else {
-                Some(&result_values[..])
-            };
-            let part = part.ok_or_else(|| {
-                DeviceTransportError::new("the outputs together are longer than the input")
-            })?;
-            port.device.write(*output, part)?;
-            start = end;
+        // Add in reverse rank order, so that the order differs from the tree's.
+        let sum = inputs.into_iter().rev().reduce(|mut sum, values| {
+            let terms = sum.iter_mut().zip(values);
+            terms.for_each(|(sum, value)| *sum += value);
+            sum
+        });
+        let sum = sum.unwrap_or_default();
+        for (port, (_, output)) in self.ports.iter().zip(regions) {
+            port.device.write(*output, &sum)?;
         }
         Ok(())
     }
