@@ -22,7 +22,7 @@ use crate::authority::Authority;
 use crate::chain::{Chain, server_name};
 use crate::error::Error;
 use crate::files;
-use crate::key::{Key, KeyFile, random, to_pem};
+use crate::key::{Key, KeyFile, random};
 use crate::sealing::SealingKey;
 use crate::token::JoinToken;
 
@@ -208,16 +208,6 @@ impl Keyring {
     /// Returns an error if the keyring has no CA.
     pub fn signing_root(&self) -> Result<Digest, Error> {
         Ok(self.inner().active()?.root())
-    }
-
-    /// Returns the certificate of [`Self::signing_root`] in PEM.
-    ///
-    /// # Errors
-    /// Returns an error if the keyring has no CA.
-    pub fn root_pem(&self) -> Result<String, Error> {
-        let inner = self.inner();
-        let root = inner.active()?.chain.root_certificate();
-        Ok(to_pem("CERTIFICATE", root))
     }
 
     /// Records the active root of the replicated state. It is stored for processes that have the

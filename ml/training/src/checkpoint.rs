@@ -72,8 +72,8 @@ pub mod raw {
 }
 
 /// Reads training state that is stored as a single vector, as in
-/// [`Snapshot::from_flat_params`](crate::Snapshot::from_flat_params). Passes the vector to `write`
-/// in small parts, each with its offset, in any order.
+/// [`Snapshot::from_shared_values`](crate::Snapshot::from_shared_values). Passes the vector to
+/// `write` in small parts, each with its offset, in any order.
 ///
 /// # Errors
 /// Returns the same errors as `muster_trainer::Trainer::restore`, possibly after some

@@ -49,18 +49,8 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Creates a snapshot of state that is stored as a single vector. With `flat_params = None`,
-    /// the snapshot records only the progress.
-    #[must_use]
-    pub fn from_flat_params(
-        progress: Progress,
-        layout: Layout,
-        flat_params: Option<Vec<f32>>,
-    ) -> Self {
-        Self::from_shared_values(progress, layout, flat_params.map(SharedValues::new))
-    }
-
-    /// Like [`Self::from_flat_params`], for values that may be borrowed from their trainer.
+    /// Creates a snapshot of state that is stored as a single vector, which may be borrowed from
+    /// its trainer. With `flat_params = None`, the snapshot records only the progress.
     #[must_use]
     pub fn from_shared_values(
         progress: Progress,

@@ -54,16 +54,6 @@ pub fn install(root: &Path, index: &Index) -> io::Result<()> {
     fs::write(root.join(INDEX_FILE), serde_json::to_vec(index)?)
 }
 
-/// Replaces the index of a snapshot that may be in use.
-///
-/// # Errors
-/// Returns an error if the file cannot be written.
-pub fn replace_index(root: &Path, index: &Index) -> io::Result<()> {
-    let partial = root.join(format!("partial-{INDEX_FILE}"));
-    fs::write(&partial, serde_json::to_vec(index)?)?;
-    fs::rename(partial, root.join(INDEX_FILE))
-}
-
 /// Reads the index of the unpacked snapshot in `root`.
 ///
 /// # Errors

@@ -29,21 +29,8 @@ impl JobRequest {
         Ok(self.with_checkpoints(found))
     }
 
-    /// Like [`Self::to_proto`], but a job without a folder uses the cluster's bucket, if any.
+    /// Like [`Self::to_proto`], but a job without a folder uses the cluster's `bucket`, if any.
     /// There it resumes only from the checkpoints of `project`.
-    ///
-    /// # Errors
-    /// Returns an error if the coordinator does not answer, or the checkpoints cannot be listed.
-    pub async fn to_proto_for(
-        &self,
-        client: &Client,
-        project: Option<&Project>,
-    ) -> Result<v1::Submit, Failure> {
-        let bucket = client.nodes().await?.checkpoint_bucket;
-        self.to_proto_with_bucket(client, project, &bucket).await
-    }
-
-    /// Like [`Self::to_proto_for`], for a caller that knows the cluster's bucket.
     ///
     /// # Errors
     /// Returns an error if the coordinator does not answer, or the checkpoints cannot be listed.
