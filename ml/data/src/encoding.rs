@@ -4,7 +4,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use encoding_rs::{Decoder, DecoderResult, Encoding, ISO_2022_JP, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use muster_cluster::job::JobDraft;
 
 use crate::binary_table::BinaryTable;
@@ -66,10 +66,11 @@ pub fn stored_encoding(parse_settings: &str) -> Option<String> {
 }
 
 /// Returns the encoding of a file's byte-order mark, or else the one that `label` names, or else
-/// UTF-8. Reads only the start of the file.
+/// UTF-8.
 ///
 /// # Errors
-/// Returns an error if the label is unknown, or the file is unreadable or is not text.
+/// Returns an error if the label is unknown or contradicts the file, or the file is unreadable or
+/// is not text.
 pub(crate) fn select(
     source: Source<'_>,
     label: Option<&str>,
@@ -79,6 +80,14 @@ pub(crate) fn select(
     let mut head = vec![0; CHUNK_BYTES];
     let length = read_up_to(&mut *decompress::open(source)?.bytes, &mut head);
     head.truncate(length.map_err(|error| DataError::io(path, error))?);
+    // The mark of UTF-32 begins like that of UTF-16.
+    if head.starts_with(b"\xff\xfe\0\0") {
+        return Err(DataError::row(
+            path,
+            1,
+            "the file is UTF-32; save it as UTF-8",
+        ));
+    }
     let encoding = match Encoding::for_bom(&head) {
         Some((encoding, _)) => encoding,
         // Such a table has been converted to text.
@@ -100,6 +109,12 @@ pub(crate) fn select(
                        \"tokens\"; if it is UTF-16 without a byte-order mark, save it as UTF-8";
         return Err(DataError::unsuitable(path, problem));
     }
+    // A code page would garble such a file without an error.
+    if encoding != UTF_8 && scan(source, UTF_8)?.is_valid_beyond_ascii() {
+        let name = encoding.name();
+        let problem = format!("the file is UTF-8, not {name}; remove data.encoding or --encoding");
+        return Err(DataError::row(path, 1, problem));
+    }
     Ok(encoding)
 }
 
@@ -112,43 +127,72 @@ pub(crate) fn validate(
     label: Option<&str>,
 ) -> Result<&'static Encoding, DataError> {
     let encoding = select(source, label)?;
-    match first_invalid_line(source, encoding)? {
+    let scan = scan(source, encoding)?;
+    match scan.invalid_line {
         None => Ok(encoding),
-        Some(line) => Err(DataError::row(source.path, line, invalid_line(encoding))),
+        Some(line) => Err(DataError::row(source.path, line, scan.problem())),
     }
 }
 
-/// Returns the number of the first line that is not valid in this encoding.
-pub(crate) fn first_invalid_line(
-    source: Source<'_>,
+/// The result of decoding a file up to its first invalid bytes.
+pub(crate) struct Scan {
     encoding: &'static Encoding,
-) -> Result<Option<u64>, DataError> {
+    /// The number of the line with those bytes.
+    pub(crate) invalid_line: Option<u64>,
+    /// Whether the valid lines have a character beyond ASCII, which confirms the encoding.
+    has_non_ascii: bool,
+}
+
+impl Scan {
+    fn is_valid_beyond_ascii(&self) -> bool {
+        self.invalid_line.is_none() && self.has_non_ascii
+    }
+
+    /// Returns the message for the invalid line.
+    pub(crate) fn problem(&self) -> String {
+        let name = self.encoding.name();
+        if self.has_non_ascii && self.encoding == UTF_8 {
+            // A code page would garble the other lines.
+            "this line is not valid UTF-8, unlike the earlier ones; retype it, and save the file as UTF-8".to_owned()
+        } else {
+            let remedies = remedies("windows-1252");
+            format!(
+                "this line is not valid {name}; {remedies}; other labels are windows-1251, gbk and shift_jis"
+            )
+        }
+    }
+}
+
+/// Decodes a file up to its first invalid bytes.
+pub(crate) fn scan(source: Source<'_>, encoding: &'static Encoding) -> Result<Scan, DataError> {
     let mut text = TextDecoder::new(decompress::open(source)?.bytes, encoding);
     let mut chunk = Vec::new();
     // Lines end in LF, CRLF or CR, so the more frequent byte counts them.
     let mut num_line_feeds = 0;
     let mut num_returns = 0;
-    loop {
+    let mut has_non_ascii = false;
+    let invalid_line = loop {
         chunk.clear();
         let result = text.read_more(&mut chunk);
         num_line_feeds += memchr::memchr_iter(b'\n', &chunk).count() as u64;
         num_returns += memchr::memchr_iter(b'\r', &chunk).count() as u64;
         match result {
-            Ok(()) if chunk.is_empty() => return Ok(None),
-            Ok(()) => {}
+            Ok(()) if chunk.is_empty() => break None,
+            Ok(()) => has_non_ascii |= !chunk.is_ascii(),
             Err(TextError::Io(error)) => return Err(DataError::io(source.path, error)),
-            Err(TextError::Malformed(_)) => return Ok(Some(1 + num_line_feeds.max(num_returns))),
+            Err(TextError::Malformed(_)) => {
+                // A few bytes of a code page may be valid UTF-8 by chance, so this line does not count.
+                let line_start = memchr::memrchr2(b'\n', b'\r', &chunk).unwrap_or(0);
+                has_non_ascii |= !chunk[..line_start].is_ascii();
+                break Some(1 + num_line_feeds.max(num_returns));
+            }
         }
-    }
-}
-
-/// Returns the message for a line that is not valid in this encoding.
-pub(crate) fn invalid_line(encoding: &'static Encoding) -> String {
-    let name = encoding.name();
-    format!(
-        "this line is not valid {name}; {}",
-        remedies("windows-1252")
-    )
+    };
+    Ok(Scan {
+        encoding,
+        invalid_line,
+        has_non_ascii,
+    })
 }
 
 fn remedies(label: &str) -> String {
@@ -156,25 +200,6 @@ fn remedies(label: &str) -> String {
         "save the file as UTF-8, or name its encoding, as in --set data.encoding={label} \
          (--encoding with init, predict and evaluate)"
     )
-}
-
-/// Returns `trained`, the encoding of a model's training data, if it applies to the new data at
-/// `path`. It does not apply to a UTF-8 file, which a code page would garble without an error.
-#[must_use]
-pub fn inherited_encoding<'a>(path: &Path, trained: Option<&'a str>) -> Option<&'a str> {
-    let encoding = for_label(trained?).ok()?;
-    let applies = if BinaryTable::detect(path).is_some() {
-        false
-    } else if encoding.is_ascii_compatible() {
-        validate(path.into(), None).is_err()
-    } else if encoding == ISO_2022_JP {
-        // Its bytes are all ASCII, and so are valid UTF-8 too.
-        validate(path.into(), trained).is_ok()
-    } else {
-        // Almost any bytes are valid UTF-16, including those of a code page.
-        select(path.into(), None).is_err()
-    };
-    trained.filter(|_| applies)
 }
 
 /// Decodes a file that is UTF-8 or has a byte-order mark, such as a job file. Converts classic Mac
@@ -372,20 +397,29 @@ mod tests {
     }
 
     #[test]
-    fn trained_encoding_applies_only_to_files_that_need_it() {
+    fn no_remedy_garbles_a_file_in_another_encoding() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for (trained, bytes, applies) in [
-            ("windows-1252", &b"caf\xe9\n"[..], true),
-            ("windows-1252", "café\n".as_bytes(), false),
-            ("windows-1252", b"\xff\xfe\xe9\0", false),
-            ("utf-16le", b"a\0\xe9\0", true),
-            ("utf-16le", b"caf\xe9", false),
-            ("iso-2022-jp", b"\x1b$B$\"\x1b(B", true),
-            ("iso-2022-jp", "あ".as_bytes(), false),
+        for (bytes, label, expected) in [
+            (
+                &b"caf\xc3\xa9\n\xa0\n"[..],
+                None,
+                ":2: this line is not valid UTF-8, unlike",
+            ),
+            (
+                b"a\n\xc3\xa9\xe9\n",
+                None,
+                ":2: this line is not valid UTF-8; save",
+            ),
+            (
+                b"caf\xc3\xa9\n",
+                Some("latin1"),
+                "is UTF-8, not windows-1252; remove",
+            ),
+            (b"\xff\xfe\0\0a\0\0\0", None, "is UTF-32"),
         ] {
             std::fs::write(&file, bytes).unwrap();
-            let inherited = inherited_encoding(file.path(), Some(trained));
-            assert_eq!(inherited.is_some(), applies, "{trained} {bytes:?}");
+            let problem = validate(file.path().into(), label).unwrap_err().to_string();
+            assert!(problem.contains(expected), "{problem}");
         }
     }
 

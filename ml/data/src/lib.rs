@@ -69,7 +69,7 @@ pub use binary_table::is_parquet_folder;
 pub use csv_output::CsvQuoter;
 pub use decompress::{ProgressListener, set_progress_listener};
 pub use digest::{digest_data, digest_file, list_folder};
-pub use encoding::{decode_text, inherited_encoding, stored_encoding};
+pub use encoding::{decode_text, stored_encoding};
 pub use error::{DataError, quoted_list};
 pub use forecast::{BASELINES, BaselineErrors, Forecast, Reference};
 pub use formats::{DataHints, FORMATS, Format};

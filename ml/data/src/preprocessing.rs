@@ -49,9 +49,6 @@ pub struct Preprocessing {
     /// The encoding of new data that the user asked for.
     #[serde(skip)]
     pub requested_encoding: Option<String>,
-    /// The encoding of the training file, which a model card has in `data.reading`.
-    #[serde(skip)]
-    pub trained_encoding: Option<String>,
     /// The number of columns in the table, including unused ones.
     pub width: usize,
     /// The divisor applied to numbers.

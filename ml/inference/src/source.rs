@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use muster_data::formats::csv::count_dropped_rows;
-use muster_data::{
-    DataError, DataHints, DataSpec, Row, SampleReader, digest_data, inherited_encoding, inspection,
-};
+use muster_data::{DataError, DataHints, DataSpec, Row, SampleReader, digest_data, inspection};
 use muster_trainer::{Dataset, LearnerError, keys};
 
 use crate::chunks::{self, Chunk};
@@ -147,10 +145,8 @@ fn data_spec(model: &Model, samples: Samples<'_>) -> Result<DataSpec, Error> {
             path.display()
         ))),
         Samples::All(_) => {
-            let trained = card.encoding();
-            let inherited = || inherited_encoding(path, trained.as_deref()).map(str::to_owned);
             let hints = DataHints {
-                encoding: model.requested_encoding.clone().or_else(inherited),
+                encoding: model.requested_encoding.clone(),
                 num_classes: card.vocabulary,
                 ..DataHints::for_format(spec.format)
             };

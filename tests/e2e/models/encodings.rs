@@ -37,7 +37,7 @@ fn project() -> Sandbox {
 }
 
 #[test]
-fn model_of_a_code_page_reads_that_code_page_and_utf8() {
+fn model_of_a_code_page_reads_utf8_unless_the_code_page_is_named() {
     let sandbox = project();
     assert_rejected(&sandbox, "data latin.csv", REFUSAL);
     let report = run_ok(&sandbox, &format!("data latin.csv --set {NAMED}"));
@@ -51,11 +51,16 @@ fn model_of_a_code_page_reads_that_code_page_and_utf8() {
     run_ok(&sandbox, "init latin.csv --encoding windows-1252");
     train(&sandbox, "latin.toml", 1, "");
 
-    let [expected, warnings] = run(&sandbox, "predict latin utf8.csv", 0);
-    assert!(!warnings.contains("is read as"), "{warnings}");
-    let [predictions, warnings] = run(&sandbox, "predict latin latin.csv", 0);
-    assert_eq!(predictions, expected);
-    assert!(warnings.contains("is read as windows-1252"), "{warnings}");
+    assert_rejected(&sandbox, "predict latin latin.csv", REFUSAL);
+    assert_eq!(
+        run_ok(&sandbox, "predict latin latin.csv --encoding windows-1252"),
+        run_ok(&sandbox, "predict latin utf8.csv")
+    );
+    assert_rejected(
+        &sandbox,
+        &format!("data utf8.csv --set {NAMED}"),
+        "is UTF-8, not",
+    );
 }
 
 #[test]

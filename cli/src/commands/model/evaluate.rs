@@ -48,8 +48,7 @@ pub(crate) struct Evaluate {
     /// with the model's columns]
     #[arg(long, value_name = "NAME", requires = "data", conflicts_with_all = ["held_out", "workers"])]
     sheet: Option<String>,
-    /// The encoding of a text file, such as windows-1252 [default: UTF-8, or else that of the
-    /// training data]
+    /// The encoding of a text file, such as windows-1252 [default: UTF-8]
     #[arg(long, value_name = "LABEL", requires = "data")]
     encoding: Option<String>,
     /// Treat DATA as the training file and evaluate only its validation split

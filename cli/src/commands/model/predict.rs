@@ -27,8 +27,7 @@ pub(crate) struct Predict {
     /// with the model's columns]
     #[arg(long, value_name = "NAME")]
     sheet: Option<String>,
-    /// The encoding of a text file, such as windows-1252 [default: UTF-8, or else that of the
-    /// training data]
+    /// The encoding of a text file, such as windows-1252 [default: UTF-8]
     #[arg(long, value_name = "LABEL")]
     encoding: Option<String>,
     /// Also print the probability of every class

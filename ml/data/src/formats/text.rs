@@ -78,14 +78,15 @@ fn inspect(head: &FileHead<'_>, hints: &DataHints) -> Result<Inspection, DataErr
     }
     let label = hints.encoding.as_deref();
     let encoding = encoding::select(path.into(), label)?;
-    let invalid_line = encoding::first_invalid_line(path.into(), encoding)?;
+    let scan = encoding::scan(path.into(), encoding)?;
+    let invalid_line = scan.invalid_line;
     // Tokens are bytes, so a job may accept UTF-8 that is damaged or cut off mid-character.
     let keeps_invalid_bytes =
         encoding == UTF_8 && label.is_some() && encoding::named(path, label)? == UTF_8;
     if let Some(line) = invalid_line.filter(|_| !keeps_invalid_bytes) {
-        let mut problem = encoding::invalid_line(encoding);
+        let mut problem = scan.problem();
         if encoding == UTF_8 {
-            problem += "; name utf-8 to keep invalid bytes as tokens";
+            problem += "; the encoding utf-8 keeps invalid bytes as tokens";
         }
         return Err(DataError::row(path, line, problem));
     }

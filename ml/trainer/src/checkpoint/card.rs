@@ -7,7 +7,7 @@ use std::path::Path;
 use muster_cluster::job::{Affects, Table, source};
 use muster_data::formats::csv::{self, MissingValues, Preprocessing};
 use muster_data::formats::images::{ImagePreprocessing, ImageReader};
-use muster_data::{DataError, Objective, SampleReader, stored_encoding};
+use muster_data::{DataError, Objective, SampleReader};
 use serde::{Deserialize, Serialize};
 
 use crate::best::Score;
@@ -126,12 +126,6 @@ impl ModelCard {
         table
     }
 
-    /// Returns the label of the training file's encoding, unless that was plain UTF-8.
-    #[must_use]
-    pub fn encoding(&self) -> Option<String> {
-        stored_encoding(self.settings.get(keys::data::READING.path())?)
-    }
-
     /// Opens new data as inputs to this model. Returns `None` if the model reads tokens, or has too
     /// many features to store its preprocessing.
     ///
@@ -173,11 +167,7 @@ impl ModelCard {
                 Self::VERSION
             ));
         }
-        let mut card: Self = serde_json::from_value(json).map_err(|error| corrupt(&error))?;
-        let encoding = card.encoding();
-        if let Some(inputs) = &mut card.inputs {
-            inputs.trained_encoding = encoding;
-        }
+        let card: Self = serde_json::from_value(json).map_err(|error| corrupt(&error))?;
         let fits = |images: ImagePreprocessing| images.is_valid() && card.shape == images.shape;
         if card.inputs.as_ref().is_none_or(Preprocessing::is_valid) && card.images.is_none_or(fits)
         {

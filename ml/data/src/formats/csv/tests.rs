@@ -479,7 +479,7 @@ fn code_page_is_refused_unless_the_job_names_it() {
             inspect_bytes("rows.csv", &bytes, &hints()).expect_err("a code page"),
             "rows.csv:3: this line is not valid UTF-8; save the file as UTF-8, or name its \
              encoding, as in --set data.encoding=windows-1252 (--encoding with init, predict and \
-             evaluate)"
+             evaluate); other labels are windows-1251, gbk and shift_jis"
         );
         let named = DataHints {
             encoding: Some(encoding.name().to_owned()),

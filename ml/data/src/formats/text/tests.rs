@@ -54,7 +54,7 @@ fn other_bytes_are_refused_with_the_cause() {
 fn invalid_bytes_are_tokens_if_the_job_names_utf8() {
     let truncated = b"It was\nca\xc3";
     let problem = inspect_as(None, truncated).expect_err("an invalid byte");
-    assert!(problem.contains("name utf-8 to keep"), "{problem}");
+    assert!(problem.contains("the encoding utf-8 keeps"), "{problem}");
     let inspection = inspect_as(Some("utf-8"), truncated).expect("a text");
     assert_eq!(inspection.parse_settings, "");
     assert_eq!(

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use crate::encoding::{self, inherited_encoding};
+use crate::encoding;
 use crate::error::{DataError, quoted_list};
 use crate::formats::csv::cell::{Cell, fold_case, normalize_nfc, parse_cell, parse_number};
 use crate::formats::csv::inspect::dialect::{self, MAX_COLUMNS};
@@ -89,16 +89,7 @@ pub(super) fn locate(
     if let Some(problem) = unsupported::describe_file_type(&crate::head::read_head(source)?.0) {
         return Err(to_error(problem));
     }
-    let requested = model.requested_encoding.as_deref();
-    let trained = model.trained_encoding.as_deref();
-    let inherited = inherited_encoding(path, trained.filter(|_| requested.is_none()));
-    let encoding = encoding::validate(source, requested.or(inherited))?;
-    let encoding_notice = inherited.map(|label| {
-        format!(
-            "the file is read as {label}, like the training data; add --encoding to confirm or \
-             change that"
-        )
-    });
+    let encoding = encoding::validate(source, model.requested_encoding.as_deref())?;
     let settings = |separator, first_line| ParseSettings {
         encoding: Some(encoding.name().to_lowercase()),
         separator,
@@ -132,10 +123,7 @@ pub(super) fn locate(
             json_keys,
             note_columns,
             positions,
-            notices: [encoding_notice, start.notice(), notice]
-                .into_iter()
-                .flatten()
-                .collect(),
+            notices: start.notice().into_iter().chain(notice).collect(),
         })
     };
     let mut name_problem = None;
