@@ -17,7 +17,7 @@ const LEADER_KEY: &str = "muster-leader";
 pub const ALLOW_STALE_KEY: &str = "muster-stale";
 
 /// The metadata key with which a coordinator that accepts a worker's bulk stream promises to
-/// acknowledge its output. Only the workers of 0.6.0 look for it.
+/// acknowledge its output. A worker refuses a coordinator without it.
 pub const ACKNOWLEDGES_OUTPUT_KEY: &str = "muster-acknowledges-output";
 
 /// Returns the status with which a follower rejects a call, including the leader's address if

@@ -72,8 +72,7 @@ pub struct Span<'a> {
 }
 
 impl Trace {
-    /// Returns the trace with this id, or `None` if the id is not 16 bytes long, as in messages
-    /// from older builds.
+    /// Returns the trace with this id, or `None` if the id is not 16 bytes long.
     #[must_use]
     pub fn from_id(id: &[u8]) -> Option<Self> {
         id.try_into().ok().map(Self)

@@ -66,12 +66,7 @@ pub(crate) async fn maintain_connection(
     loop {
         let address = resolver.current().to_owned();
         let start = Instant::now();
-        let on_welcome = |welcome: &v1::Welcome| {
-            if !welcome.reads_health {
-                return Err("it is older than 0.6.0; upgrade the coordinators first".to_owned());
-            }
-            members.learn(welcome, &origin, &address)
-        };
+        let on_welcome = |welcome: &v1::Welcome| members.learn(welcome, &origin, &address);
         let outcome = tokio::select! {
             () = cancel.cancelled() => return,
             outcome = connect(&resolver, &connector, &host, &events, &on_welcome, &mut output) => outcome,
@@ -260,6 +255,10 @@ async fn run_streams(
     let (items, lines) = mpsc::channel(MAX_QUEUED_LINES);
     let lines = ReceiverStream::new(lines).map(|item| v1::BulkItem { item: Some(item) });
     let acks = wait_for_accept(clients.bulk.bulk(records.merge(lines)), timeout).await?;
+    if !(acks.metadata()).contains_key(leader::ACKNOWLEDGES_OUTPUT_KEY) {
+        let reason = "it is too old for this worker; upgrade the coordinators first";
+        return Err(Status::failed_precondition(reason));
+    }
     let (last_acked, acked) = watch::channel(0);
     // Until a stream is accepted, the lines wait in their files.
     let (sender, mut queue) = mpsc::channel(MAX_QUEUED_LINES);

@@ -70,7 +70,7 @@ impl Source {
         }
         // Such coordinators would ignore parts of the request.
         if !job.ledger.records_revisions {
-            return refuse("is on a cluster that is older than 0.6.0; upgrade its coordinators");
+            return refuse("is on a cluster that is too old; upgrade its coordinators");
         }
         if let (Place::Cluster(client), false) = (&job.place, is_local) {
             let login = client.who_am_i().await?.actor;

@@ -109,7 +109,7 @@ impl InputRecord {
         Some(record)
     }
 
-    /// Whether the program has recorded its inputs. It has not if it failed before its loop, ran on
+    /// Whether the program has recorded its inputs. It has not if it failed before its loop, or ran on
     /// machines that cannot reach the record.
     #[must_use]
     pub fn is_filled(&self) -> bool {
