@@ -39,6 +39,12 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the coordinator does not have the RPC, because it runs an older release.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Refused { code, .. } if *code == Code::Unimplemented)
+    }
+
     /// Whether the coordinator has refused the caller's login or role.
     #[must_use]
     pub fn is_login_refused(&self) -> bool {

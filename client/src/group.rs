@@ -103,8 +103,13 @@ impl GroupStatus {
     }
 }
 
-/// Queries the member at this address, and identifies itself with `connector`. Returns `None` if
-/// the member does not respond promptly.
+/// Queries the member at this address. Returns `None` if it does not respond promptly.
+pub async fn ask_member(address: String) -> Option<v1::GroupReply> {
+    let client = Client::new(vec![address], member_options());
+    client.ok()?.group().await.ok()
+}
+
+/// Like [`ask_member`], but identifies itself with `connector` instead of a stored login.
 pub async fn ask_member_with(connector: Connector, address: String) -> Option<v1::GroupReply> {
     let client = Client::with_connector(vec![address], member_options(), connector);
     client.ok()?.group().await.ok()

@@ -33,7 +33,7 @@ impl Client {
 
     /// Submits up to 1,000 jobs in one request, in order, and gives each of them the secrets.
     /// Returns the result of each job. The jobs after an invalid one have none, and are not
-    /// submitted. A coordinator of 0.6.0 refuses this with [`tonic::Code::Unimplemented`].
+    /// submitted. A coordinator of 0.6.0 [does not support](Error::is_unsupported) this.
     pub async fn submit_many(
         &self,
         jobs: Vec<v1::Submit>,
