@@ -50,9 +50,14 @@ def steps(cluster: Cluster) -> dict[str, int]:
 
 
 def wait_for_progress(cluster: Cluster, stage: str) -> None:
-    wait_until(lambda: len(steps(cluster)) == 2, cluster.logs)
-    before = steps(cluster)
-    wait_until(lambda: sum(step > before.get(job, step) + 10 for job, step in steps(cluster).items()) == 2, cluster.logs)
+    """Wait until both jobs have run ten more steps."""
+    first: dict[str, int] = {}
+
+    def has_progressed() -> bool:
+        current = steps(cluster)
+        return sum(step >= first.setdefault(job, step) + 10 for job, step in current.items()) == 2
+
+    wait_until(has_progressed, cluster.logs)
     print(f"{stage}: {steps(cluster)}", flush=True)
 
 
