@@ -9,6 +9,15 @@ use muster_cluster::quantity::parse_duration_ms;
 
 use crate::failure::Failure;
 
+/// The headings of the help, which group options by who needs them.
+pub(crate) mod heading {
+    pub(crate) const MANAGED: &str = "With muster.Run, an adapter or --adapt";
+    pub(crate) const SCRIPTS: &str = "For scripts that save their own checkpoints";
+    pub(crate) const GROUPS: &str = "For sharded models";
+    pub(crate) const ENVIRONMENT: &str = "For the program's environment";
+    pub(crate) const MACHINES: &str = "On several machines";
+}
+
 /// The default port of a coordinator.
 pub(crate) const DEFAULT_PORT: u16 = 4600;
 

@@ -20,7 +20,7 @@ use muster_runs::request::earlier::EarlierRun;
 use muster_runs::request::snapshot::SnapshotOptions;
 
 use self::destination::Destination;
-use crate::arguments::{parse_checkpoint_interval, parse_size};
+use crate::arguments::{heading, parse_checkpoint_interval, parse_size};
 use crate::failure::Failure;
 use crate::job_handle::{JobLookup, locate_model};
 use crate::render::output::eprint_line;
@@ -84,7 +84,7 @@ pub(crate) struct JobArguments {
 pub(crate) struct SnapshotArguments {
     /// Size limit for the snapshot of a program's folder, which is sent to the other machines. A
     /// larger folder must already exist on each of them
-    #[arg(id = "max_snapshot", long = "max-snapshot", value_name = "SIZE", default_value = "100MB", env = "MUSTER_MAX_SNAPSHOT", value_parser = parse_snapshot_limit)]
+    #[arg(id = "max_snapshot", long = "max-snapshot", value_name = "SIZE", default_value = "100MB", env = "MUSTER_MAX_SNAPSHOT", value_parser = parse_snapshot_limit, help_heading = heading::MACHINES)]
     pub(crate) options: SnapshotOptions,
 }
 

@@ -10,7 +10,7 @@ use muster_local::local_job::{LocalJob, MAX_DETECT_MS, RunOptions};
 use muster_local::tasks::{DEFAULT_JOIN_TIMEOUT, TaskOptions};
 use muster_runs::state::runs_dir;
 
-use crate::arguments::{INSECURE_ENV_VAR, parse_switch};
+use crate::arguments::{INSECURE_ENV_VAR, heading, parse_switch};
 use crate::failure::{Failure, Outcome};
 use crate::jobfile::SnapshotArguments;
 use crate::render::notices::AboveBar;
@@ -31,15 +31,15 @@ pub(crate) struct LocalOptions {
     state: Option<PathBuf>,
     /// Additional machines to run ranks on, as ssh host names. All machines must have muster at
     /// the same path. A program's folder or a built-in model's data is sent to them
-    #[arg(long, value_name = "HOST", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST", value_delimiter = ',', help_heading = heading::MACHINES)]
     hosts: Vec<String>,
     /// Further environment variables to pass to the --hosts. Those of Python, PyTorch, NCCL,
     /// Hugging Face, OpenTelemetry and Muster are always passed
-    #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "hosts")]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', requires = "hosts", help_heading = heading::MACHINES)]
     export: Vec<String>,
     /// On several machines: admit nodes that have no key, and accept a state directory without Unix
     /// permissions
-    #[arg(long, env = INSECURE_ENV_VAR, value_parser = parse_switch)]
+    #[arg(long, env = INSECURE_ENV_VAR, value_parser = parse_switch, help_heading = heading::MACHINES)]
     insecure: bool,
     #[command(flatten)]
     snapshot: SnapshotArguments,

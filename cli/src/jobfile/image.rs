@@ -7,16 +7,17 @@ use muster_program::jobs::Mount;
 use muster_program::launch::request::EnvironmentRequest;
 use muster_storage::registry::ImageReference;
 
+use crate::arguments::heading;
 use crate::failure::Failure;
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct ImageOptions {
     /// Run in this container image, with Apptainer. It needs Python and PyTorch, but not Muster
-    #[arg(long, value_name = "NAME[:TAG]")]
+    #[arg(long, value_name = "NAME[:TAG]", help_heading = heading::ENVIRONMENT)]
     image: Option<ImageReference>,
     /// Make a path of the machine available in the image; may be repeated. The working directory is
     /// always mounted
-    #[arg(long, value_name = "PATH[:TARGET][:ro]", requires = "image", value_parser = parse_mount)]
+    #[arg(long, value_name = "PATH[:TARGET][:ro]", requires = "image", value_parser = parse_mount, help_heading = heading::ENVIRONMENT)]
     mount: Vec<Mount>,
 }
 

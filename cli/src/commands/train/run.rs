@@ -20,7 +20,7 @@ mod torchrun;
 use clap::{Arg, Args};
 use muster_local::tasks::{SlurmJob, run_on_all_tasks};
 
-use crate::arguments::parse_checkpoint_interval;
+use crate::arguments::{heading, parse_checkpoint_interval};
 use crate::failure::{Failure, Outcome};
 use crate::local_run::LocalOptions;
 use crate::startup::raise_open_file_limit;
@@ -36,7 +36,7 @@ use torchrun::{Launchers, Torchrun};
 #[command(
     args_override_self = true,
     override_usage = "muster run [OPTIONS] <COMMAND>...",
-    after_help = "Example: muster run --nproc 4 train.py --lr 0.1\n\n\
+    after_help = "Example: muster run --nproc 4 train.py --lr 0.1\n\
      Run the same command to resume. `muster run --help` lists all options, including torchrun's.",
     mut_args = shorten_help,
     after_long_help = "Examples: muster run --nproc 4 train.py --lr 0.1\n          muster run --nproc gpu -m \
@@ -67,29 +67,27 @@ pub(crate) struct Run {
     device: DeviceChoice,
     #[command(flatten)]
     program: ProgramOptions,
-    /// For a program that trains with muster.Run: discard any earlier run with this name and start
-    /// over
-    #[arg(long)]
+    /// Discard any earlier run with this name, and start over
+    #[arg(long, help_heading = heading::MANAGED)]
     fresh: bool,
-    /// For a finished program that trains with muster.Run: run the code after its loop again with
-    /// its weights, whatever has changed
-    #[arg(long, conflicts_with = "fresh")]
+    /// Run the code after a finished job's loop again, with its weights. This also accepts other
+    /// arguments or code, unless they change a gradient
+    #[arg(long, conflicts_with = "fresh", help_heading = heading::MANAGED)]
     rerun: bool,
-    /// For a program that trains with muster.Run: continue the job with this name even if it was
-    /// started from another folder or machine
-    #[arg(long)]
+    /// Continue the job with this name even if it was started from another folder or machine
+    #[arg(long, help_heading = heading::MANAGED)]
     take_over: bool,
-    /// For a program that trains with muster.Run: the checkpoint interval, in steps (500) or time
-    /// (10m) [default: 5m, or the interval that a resumed job had]
-    #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval)]
+    /// The checkpoint interval, in steps (500) or time (10m) [default: 5m, or the interval that a
+    /// resumed job had]
+    #[arg(long, value_name = "INTERVAL", value_parser = parse_checkpoint_interval, help_heading = heading::MANAGED)]
     checkpoint_every: Option<String>,
-    /// For a program that trains with muster.Run: set a key of the train or checkpoint section,
-    /// such as train.on_spike=skip; may be repeated. See `muster job-reference --program`
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
+    /// Set a key of the train or checkpoint section, such as train.on_spike=skip; may be repeated.
+    /// See `muster job-reference --program`
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting, help_heading = heading::MANAGED)]
     set: Vec<String>,
     /// Under Slurm: requeue the job after SIGUSR1 has stopped it, or if its first node fails
     // Every allocation would start over with --fresh.
-    #[arg(long, conflicts_with = "fresh")]
+    #[arg(long, conflicts_with = "fresh", help_heading = heading::MACHINES)]
     requeue: bool,
     /// Print only the output of these ranks
     #[arg(long, value_name = "RANK", value_delimiter = ',')]

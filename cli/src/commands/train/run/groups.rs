@@ -4,6 +4,7 @@ use clap::{Args, value_parser};
 use muster_cluster::job::GroupSpec;
 
 use super::ranks::Ranks;
+use crate::arguments::heading;
 use crate::failure::Failure;
 
 #[derive(Debug, Default, PartialEq, Args)]
@@ -11,19 +12,19 @@ pub(super) struct GroupFlags {
     /// For a muster.Run program that shards its model (FSDP, tensor, pipeline or expert
     /// parallelism): the number of ranks in a replica group, which holds one copy of the model.
     /// --nproc must be a multiple of it
-    #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "K", value_parser = value_parser!(u32).range(1..), help_heading = heading::GROUPS)]
     group_size: Option<u32>,
     /// With --group-size: keep no copies of the state in host memory. A lone group then
     /// falls back to its last checkpoint after a failure
-    #[arg(long)]
+    #[arg(long, help_heading = heading::GROUPS)]
     no_shadows: bool,
     /// With --group-size and FSDP: make results independent of the group size, and let a lone group
     /// shrink if a member cannot be replaced, down to 1 rank or the MIN of --nproc MIN:MAX
-    #[arg(long)]
+    #[arg(long, help_heading = heading::GROUPS)]
     elastic_group: bool,
     /// With --group-size: if no group sums in the job's original order, as can happen after a GPU
     /// is replaced, wait for other devices instead of letting results differ by rounding
-    #[arg(long)]
+    #[arg(long, help_heading = heading::GROUPS)]
     strict_reduction_order: bool,
 }
 

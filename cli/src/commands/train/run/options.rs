@@ -16,7 +16,7 @@ use muster_program::launch::request::{
 use super::groups::GroupFlags;
 use super::program::{Environment, ProgramKind, derive_job_name, recipe_name};
 use super::ranks::{Ranks, parse_range};
-use crate::arguments::parse_nonzero;
+use crate::arguments::{heading, parse_nonzero};
 use crate::failure::Failure;
 use crate::jobfile::image::ImageOptions;
 
@@ -25,34 +25,34 @@ pub(super) struct ProgramOptions {
     /// The job's name [default: derived from the program]
     #[arg(long)]
     pub(super) name: Option<String>,
-    /// Split each step's batch into this many shards, for a program that trains with muster.Run.
-    /// Each shard is like one process of DDP. Results are bitwise identical on any number of ranks
-    /// up to this one [default: the shards argument of muster.Run, or one per rank or replica group
-    /// of the job's first launch]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Split each step's batch into this many shards. Each shard is like one process of DDP.
+    /// Results are bitwise identical on any number of ranks up to this one [default: the shards
+    /// argument of muster.Run, or one per rank or replica group of the job's first launch]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), help_heading = heading::MANAGED)]
     pub(super) shards: Option<u32>,
-    /// For a program that trains with muster.Run or --adapt: keep this many processes ready, each
-    /// on its own device, to replace failed ranks. They are added to a total that --nproc gives as a
-    /// number. Otherwise they are among the processes of the nodes, tasks or GPUs
+    /// Keep this many processes ready, each on its own device, to replace failed ranks. They are
+    /// added to a total that --nproc gives as a number. Otherwise they are among the processes of
+    /// the nodes, tasks or GPUs
     #[arg(
         long,
         value_name = "N",
         default_value = "0",
-        conflicts_with_all = ["torchrun", "nodes", "until_rank_0_exits", "env"]
+        conflicts_with_all = ["torchrun", "nodes", "until_rank_0_exits", "env"],
+        help_heading = heading::MANAGED
     )]
     pub(super) spares: u32,
     /// Make the program's trainer fault tolerant without changing its code: Transformers, TRL,
     /// Sentence Transformers, Lightning, LLaMA-Factory or Axolotl. The global batch is that of
     /// --shards processes
-    #[arg(long, conflicts_with_all = ["torchrun", "env"])]
+    #[arg(long, conflicts_with_all = ["torchrun", "env"], help_heading = heading::MANAGED)]
     pub(super) adapt: bool,
     /// Continue with a warning where Muster would refuse a program's way of training. Each refusal
     /// states its name; may be repeated
-    #[arg(long, value_name = "NAME", value_delimiter = ',', env = "MUSTER_ALLOW")]
+    #[arg(long, value_name = "NAME", value_delimiter = ',', env = "MUSTER_ALLOW", help_heading = heading::MANAGED)]
     allow: Vec<String>,
     /// Start the program with torchrun's variables, although its code imports muster.Run or an
     /// adapter
-    #[arg(long, conflicts_with_all = ["shards", "group_size"])]
+    #[arg(long, conflicts_with_all = ["shards", "group_size"], help_heading = heading::SCRIPTS)]
     torchrun: bool,
     /// Start the command once on each of N machines (or MIN:MAX), for one that starts its own
     /// processes: torchrun, accelerate launch, deepspeed, Lightning or Ray. It gets the machine's
@@ -61,12 +61,13 @@ pub(super) struct ProgramOptions {
         long,
         value_name = "N",
         value_parser = parse_nodes,
-        conflicts_with_all = ["nproc", "shards", "adapt", "group_size", "env", "hang_timeout", "preload"]
+        conflicts_with_all = ["nproc", "shards", "adapt", "group_size", "env", "hang_timeout", "preload"],
+        help_heading = heading::MACHINES
     )]
     pub(super) nodes: Option<Ranks>,
     /// Once rank 0 has succeeded, stop the other ranks and complete the job, as for a driver with
     /// its servers
-    #[arg(long, conflicts_with_all = ["shards", "adapt", "group_size"])]
+    #[arg(long, conflicts_with_all = ["shards", "adapt", "group_size"], help_heading = heading::SCRIPTS)]
     until_rank_0_exits: bool,
     #[command(flatten)]
     groups: GroupFlags,
@@ -77,45 +78,44 @@ pub(super) struct ProgramOptions {
     pub(super) hang_timeout: Option<String>,
     /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
     /// script with one rank per node]
-    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>)]
+    #[arg(long, value_name = "N", value_parser = parse_nonzero::<NonZero<u32>>, help_heading = heading::ENVIRONMENT)]
     pub(super) threads: Option<NonZero<u32>>,
     /// Run the program in a virtual environment that each machine builds with uv from this
     /// requirements file or uv project
-    #[arg(long, value_name = "PATH", conflicts_with = "image")]
+    #[arg(long, value_name = "PATH", conflicts_with = "image", help_heading = heading::ENVIRONMENT)]
     requirements: Option<String>,
     #[command(flatten)]
     image: ImageOptions,
     /// Python modules to import once instead of at every restart [default: torch, if the script
     /// mentions it]
-    #[arg(long, value_name = "MODULE", value_delimiter = ',')]
+    #[arg(long, value_name = "MODULE", value_delimiter = ',', help_heading = heading::ENVIRONMENT)]
     preload: Option<Vec<String>>,
-    /// For a program that trains with muster.Run: whether ranks copy its state to undo a failed
-    /// update and to write checkpoints in the background [default: auto, which with several ranks
-    /// undoes updates only up to 256 MiB of state]
-    #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"])]
+    /// Whether ranks copy the state to undo a failed update and to write checkpoints in the
+    /// background [default: auto, which with several ranks undoes updates only up to 256 MiB of
+    /// state]
+    #[arg(long, value_name = "WHEN", value_parser = ["auto", "always", "never"], help_heading = heading::MANAGED)]
     copy_state: Option<String>,
-    /// For a program that trains with muster.Run: keep its state on the device and reduce over NCCL
-    /// or gloo, or copy it to the host in every step [default: auto, device on several GPUs]
-    #[arg(long, value_name = "WHERE", value_parser = ["auto", "host", "device"])]
+    /// Keep the state on the device and reduce over NCCL or gloo, or copy it to the host in every
+    /// step [default: auto, device on several GPUs]
+    #[arg(long, value_name = "WHERE", value_parser = ["auto", "host", "device"], help_heading = heading::MANAGED)]
     state_location: Option<String>,
-    /// For a program that trains with muster.Run: shard the optimizer state across ranks (ZeRO-1),
-    /// with two copies of each part
-    #[arg(long)]
+    /// Shard the optimizer state across ranks (ZeRO-1), with two copies of each part
+    #[arg(long, help_heading = heading::MANAGED)]
     shard_optimizer: bool,
-    /// For a program that trains with muster.Run: "fast" uses the all-reduce of NCCL or gloo, whose
-    /// result depends on the number of ranks [default: canonical]
-    #[arg(long, value_name = "KIND", value_parser = ["canonical", "fast"])]
+    /// "fast" uses the all-reduce of NCCL or gloo, whose result depends on the number of ranks
+    /// [default: canonical]
+    #[arg(long, value_name = "KIND", value_parser = ["canonical", "fast"], help_heading = heading::MANAGED)]
     reduction: Option<String>,
-    /// For a program that trains with muster.Run or --adapt: do not turn on deterministic
-    /// algorithms on GPUs. Failures still cost no step, but results vary from run to run
-    #[arg(long)]
+    /// Do not turn on deterministic algorithms on GPUs. Failures still cost no step, but results
+    /// vary from run to run
+    #[arg(long, help_heading = heading::MANAGED)]
     no_deterministic: bool,
-    /// For a program that trains with muster.Run: encrypt the TCP connections between ranks. A
-    /// script's own connections (NCCL, gloo, TCPStore) stay unencrypted
-    #[arg(long)]
+    /// Encrypt the TCP connections between ranks. A script's own connections (NCCL, gloo, TCPStore)
+    /// stay unencrypted
+    #[arg(long, help_heading = heading::MANAGED)]
     pub(super) encrypt: bool,
     /// Also set this framework's environment variables for each rank
-    #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES))]
+    #[arg(long, value_name = "FRAMEWORK", value_parser = clap::builder::PossibleValuesParser::new(Framework::NAMES), help_heading = heading::SCRIPTS)]
     pub(super) env: Option<String>,
 }
 
