@@ -1,4 +1,4 @@
-"""Count the connections, messages and file operations of a built-in job's ranks, for docs/reference/scale.md.
+"""Count the connections, messages and file operations of a built-in job's ranks, for docs/internals/scale-counts.md.
 
 python benches/scale_counts.py MUSTER [RANKS...]
 

@@ -1,4 +1,4 @@
-"""Counts what grows with the number of ranks in a job of PyTorch programs, for docs/reference/scale.md.
+"""Counts what grows with the number of ranks in a job of PyTorch programs, for docs/internals/scale-counts.md.
 
 A thousand PyTorch processes do not fit on one machine, so each section counts in another way:
 
