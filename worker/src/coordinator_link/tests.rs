@@ -31,6 +31,7 @@ struct FakeCoordinator {
     /// Receives the control streams that this coordinator accepts.
     accepted_streams: mpsc::UnboundedSender<(String, Directives)>,
     num_rejected: Arc<AtomicUsize>,
+    is_too_old: bool,
 }
 
 impl FakeCoordinator {
@@ -68,7 +69,13 @@ impl Workers for FakeCoordinator {
         _: Request<Streaming<v1::BulkItem>>,
     ) -> Result<Response<Self::BulkStream>, Status> {
         self.check_leader()?;
-        Ok(Response::new(Box::pin(tokio_stream::pending())))
+        let mut response: Response<Self::BulkStream> =
+            Response::new(Box::pin(tokio_stream::pending()));
+        if !self.is_too_old {
+            let metadata = response.metadata_mut();
+            metadata.insert(leader::ACKNOWLEDGES_OUTPUT_KEY, 1.into());
+        }
+        Ok(response)
     }
 }
 
@@ -79,6 +86,7 @@ struct Group {
     cancel: CancellationToken,
     /// The events that the connection task sends. These tests read them in place of the worker.
     events: Option<mpsc::UnboundedReceiver<TaskEvent>>,
+    is_too_old: bool,
 }
 
 impl Group {
@@ -89,6 +97,7 @@ impl Group {
             sender,
             cancel: CancellationToken::new(),
             events: None,
+            is_too_old: false,
         }
     }
 
@@ -102,6 +111,7 @@ impl Group {
             leader: leader.subscribe(),
             accepted_streams: self.sender.clone(),
             num_rejected: num_rejected.clone(),
+            is_too_old: self.is_too_old,
         };
         let server = Server::builder().add_service(WorkersServer::new(fake));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -252,6 +262,25 @@ async fn log_lines_wait_until_a_coordinator_accepts_them() {
         }
         // The worker gives up on a slow coordinator, which produces different events.
         assert!(start_time.elapsed() >= MIN_ATTEMPT_TIME, "{events:?}");
+    }
+}
+
+#[tokio::test]
+async fn coordinator_that_would_not_acknowledge_logs_is_left() {
+    let mut group = Group::new();
+    group.is_too_old = true;
+    let leader = watch::Sender::new(String::new());
+    let (address, _) = group.start(&leader).await;
+    leader.send_replace(address.clone());
+    group.join(&[&address]);
+    // The coordinator keeps its stream open, so only the worker can end it.
+    let _stream = group.next_accepted().await;
+    let mut events = group.events.take().unwrap();
+    loop {
+        match events.recv().await.unwrap() {
+            TaskEvent::Disconnected => break,
+            event => assert!(!matches!(event, TaskEvent::AcceptsLogs(_))),
+        }
     }
 }
 
