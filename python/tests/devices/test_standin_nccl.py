@@ -143,7 +143,8 @@ def test_aborted_rank_spoils_a_reduction():
         world = Communicator()
         total = value(10 + rank)
         if rank == 1:
-            world.transfer(receives=[(0, value(0))])
+            # This blocks until the abort. A receive from rank 0 could take that rank's part of the reduction.
+            world.transfer(receives=[(1, value(0))])
         world.all_reduce(total)
         if rank == 1:
             world.abort()
