@@ -27,7 +27,8 @@ pub(super) fn removed_folders(coordinator: &Coordinator) -> BTreeSet<String> {
     folders.map(|it| folder_name(it).to_owned()).collect()
 }
 
-/// Asks a worker for the working directories whose outputs it has not stored. Returns `NotFound` if the worker has no stream.
+/// Asks a worker for the working directories whose outputs it has not stored. Returns `NotFound` if
+/// the worker has no stream.
 pub(super) async fn unstored_work_folders(
     directory: &Directory,
     worker: &str,

@@ -35,7 +35,7 @@ impl PreparedJob {
         container_image::pin(&mut file)?;
         let spec = file.kind.resolve(&file.draft, &file.base_dir, &digest)?;
         if spec.queue == QueueSpec::default() {
-            // Older coordinators refuse the section, even if it has only default values.
+            // The submission omits a section that has only default values.
             file.ignore_queue();
         }
         if let Some(folder) = &spec.checkpoint.folder {
