@@ -109,7 +109,7 @@ pub(crate) fn vector_stats(
     let words = read_words(BurnTensor::from_dispatch(stats))?;
     let mut sum_of_squares = 0.0_f64;
     let mut first_non_finite = None;
-    for (block, words) in words.chunks_exact(3).enumerate() {
+    for (block, words) in words.as_chunks::<3>().0.iter().enumerate() {
         sum_of_squares += f64::from_bits(u64::from(words[0]) | u64::from(words[1]) << 32);
         if words[2] != u32::MAX {
             first_non_finite = first_non_finite.or(Some(block * BLOCK + words[2] as usize));
@@ -158,7 +158,7 @@ impl PendingChecksum {
 
     pub(crate) fn read(self) -> Result<u64, DeviceError> {
         let words = read_words(self.0)?;
-        let blocks = words.chunks_exact(blake3::CV_WORDS);
+        let blocks = words.as_chunks::<{ blake3::CV_WORDS }>().0.iter();
         let terms = blocks.map(|words| u64::from(words[0]) | u64::from(words[1]) << 32);
         Ok(terms.fold(0, u64::wrapping_add))
     }
@@ -186,11 +186,13 @@ pub fn hash(values: &Tensor<1>) -> Result<::blake3::Hash, DeviceError> {
     }
     let words = read_words(BurnTensor::from_dispatch(nodes))?;
     let mut nodes: Vec<[u8; 32]> = words
-        .chunks_exact(blake3::CV_WORDS)
+        .as_chunks::<{ blake3::CV_WORDS }>()
+        .0
+        .iter()
         .map(|words| {
             let mut cv = [0; 32];
-            for (bytes, word) in cv.chunks_exact_mut(4).zip(words) {
-                bytes.copy_from_slice(&word.to_le_bytes());
+            for (bytes, word) in cv.as_chunks_mut::<4>().0.iter_mut().zip(words) {
+                *bytes = word.to_le_bytes();
             }
             cv
         })

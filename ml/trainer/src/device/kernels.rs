@@ -24,13 +24,13 @@ pub(crate) const BUFFER: u32 = 2;
 /// unchanged, and the compiler may not fuse its result with the next operation.
 #[cube]
 fn rounded_mul(a: f32, b: f32) -> f32 {
-    fma(a, b, f32::new(-0.0))
+    fma(a, b, f32::new(-0.0_f32))
 }
 
 /// Like [`rounded_mul`], for f64.
 #[cube]
 fn rounded_mul_f64(a: f64, b: f64) -> f64 {
-    fma(a, b, f64::new(-0.0))
+    fma(a, b, f64::new(-0.0_f32))
 }
 
 /// The sentinel position for "no non-finite value".
@@ -72,7 +72,7 @@ pub(crate) fn sgd(
         let gradient = scaled_gradient(grad_sums[pos], group, num_shards, factor);
         let mut updated = gradient;
         if group != BUFFER {
-            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0));
+            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0_f32));
             let parameter = parameters[pos];
             updated = parameter + rounded_mul(step_size, gradient + rounded_mul(decay, parameter));
         }
@@ -102,7 +102,7 @@ pub(crate) fn sgd_momentum(
         let mut updated = gradient;
         let mut velocity = velocities[pos];
         if group != BUFFER {
-            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0));
+            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0_f32));
             let parameter = parameters[pos];
             velocity = rounded_mul(momentum, velocity) + (gradient + rounded_mul(decay, parameter));
             updated = parameter + rounded_mul(step_size, velocity);
@@ -145,8 +145,8 @@ pub(crate) fn adam(
         let mut second_moment = exp_avg_sq[pos];
         if group != BUFFER {
             let is_weight = group == WEIGHT;
-            let decay_factor = select(is_weight, weight_decay_factor, f32::new(1.0));
-            let decay = select(is_weight, weight_decay, f32::new(0.0));
+            let decay_factor = select(is_weight, weight_decay_factor, f32::new(1.0_f32));
+            let decay = select(is_weight, weight_decay, f32::new(0.0_f32));
             let parameter = rounded_mul(parameters[pos], decay_factor);
             let gradient = mean + rounded_mul(decay, parameter);
             first_moment += rounded_mul(one_minus_beta1, gradient - first_moment);
@@ -191,7 +191,7 @@ pub(crate) fn rmsprop(
         let mut updated = mean;
         let mut square_avg = square_avgs[pos];
         if group != BUFFER {
-            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0));
+            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0_f32));
             let parameter = parameters[pos];
             let gradient = mean + rounded_mul(decay, parameter);
             square_avg = average_square(square_avg, gradient, alpha, one_minus_alpha);
@@ -230,7 +230,7 @@ pub(crate) fn rmsprop_momentum(
         let mut square_avg = square_avgs[pos];
         let mut velocity = velocities[pos];
         if group != BUFFER {
-            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0));
+            let decay = select(group == WEIGHT, weight_decay, f32::new(0.0_f32));
             let parameter = parameters[pos];
             let gradient = mean + rounded_mul(decay, parameter);
             square_avg = average_square(square_avg, gradient, alpha, one_minus_alpha);
@@ -268,11 +268,11 @@ pub(crate) fn lion(
         let mut updated = gradient;
         let mut exp_avg = exp_avgs[pos];
         if group != BUFFER {
-            let decay_factor = select(group == WEIGHT, weight_decay_factor, f32::new(1.0));
+            let decay_factor = select(group == WEIGHT, weight_decay_factor, f32::new(1.0_f32));
             let direction = rounded_mul(beta1, exp_avg) + rounded_mul(one_minus_beta1, gradient);
-            let zero = f32::new(0.0);
-            let sign_unless_positive = select(direction < zero, f32::new(-1.0), zero);
-            let sign = select(direction > zero, f32::new(1.0), sign_unless_positive);
+            let zero = f32::new(0.0_f32);
+            let sign_unless_positive = select(direction < zero, f32::new(-1.0_f32), zero);
+            let sign = select(direction > zero, f32::new(1.0_f32), sign_unless_positive);
             updated = rounded_mul(decay_factor, parameters[pos]) - rounded_mul(step_size, sign);
             exp_avg = rounded_mul(beta2, exp_avg) + rounded_mul(one_minus_beta2, gradient);
         }
@@ -294,7 +294,7 @@ pub(crate) fn sum(
     if pos < sum.len() {
         let num_parts = parts.len().comptime();
         if comptime![num_parts == 0] {
-            sum[pos] = f32::new(0.0);
+            sum[pos] = f32::new(0.0_f32);
         } else {
             let mut values = Array::<f32>::new(num_parts);
             #[unroll]
@@ -354,7 +354,7 @@ pub(crate) fn mask(
         #[unroll]
         for i in 0..4usize {
             if start + i < out.len() {
-                out[start + i] = select((words[i] >> 8) < threshold, keep_scale, f32::new(0.0));
+                out[start + i] = select((words[i] >> 8) < threshold, keep_scale, f32::new(0.0_f32));
             }
         }
     }
@@ -376,7 +376,7 @@ pub(crate) fn lane_stats(
     if thread < squares.len() {
         let block = thread / LANES;
         let lane = thread % LANES;
-        let mut sum = f64::new(0.0);
+        let mut sum = f64::new(0.0_f32);
         let mut first_non_finite = NO_POSITION.runtime();
         for row in 0..comptime![BLOCK / LANES] {
             let offset = row * LANES + lane;
@@ -404,7 +404,7 @@ pub(crate) fn lane_stats(
 pub(crate) fn block_stats(squares: &[f64], non_finite_positions: &[u32], stats: &mut [u32]) {
     let block = ABSOLUTE_POS;
     if block < stats.len() / 3 {
-        let mut sum = f64::new(0.0);
+        let mut sum = f64::new(0.0_f32);
         let mut first_non_finite = NO_POSITION.runtime();
         for lane in 0..comptime![LANES] {
             sum += squares[block * LANES + lane];
