@@ -1,12 +1,15 @@
 //! Text input: decoding, and splitting into numbered lines. An encoding is never guessed. It comes
 //! from a byte-order mark, or else from `data.encoding`, and is otherwise UTF-8.
 
+mod utf8_counts;
+
 use std::io::Read;
 use std::path::Path;
 
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use muster_cluster::job::JobDraft;
 
+use self::utf8_counts::Utf8Counts;
 use crate::binary_table::BinaryTable;
 use crate::decompress::{self, read_up_to};
 use crate::error::{DataError, quoted};
@@ -110,7 +113,7 @@ pub(crate) fn select(
         return Err(DataError::unsuitable(path, problem));
     }
     // A code page would garble such a file without an error.
-    if encoding != UTF_8 && scan(source, UTF_8)?.is_valid_beyond_ascii() {
+    if encoding != UTF_8 && Utf8Counts::of(source)?.is_mostly_valid() {
         let name = encoding.name();
         let problem = format!("the file is UTF-8, not {name}; remove data.encoding or --encoding");
         return Err(DataError::row(path, 1, problem));
@@ -127,78 +130,62 @@ pub(crate) fn validate(
     label: Option<&str>,
 ) -> Result<&'static Encoding, DataError> {
     let encoding = select(source, label)?;
-    let scan = scan(source, encoding)?;
-    match scan.invalid_line {
-        None => Ok(encoding),
-        Some(line) => Err(DataError::row(source.path, line, scan.problem())),
-    }
+    let Some(line) = find_invalid_line(source, encoding)? else {
+        return Ok(encoding);
+    };
+    let problem = describe_invalid_line(source, encoding)?;
+    Err(DataError::row(source.path, line, problem))
 }
 
-/// The result of decoding a file up to its first invalid bytes.
-pub(crate) struct Scan {
+/// Returns the number of the first line that is not valid in `encoding`.
+pub(crate) fn find_invalid_line(
+    source: Source<'_>,
     encoding: &'static Encoding,
-    /// The number of the line with those bytes.
-    pub(crate) invalid_line: Option<u64>,
-    /// Whether the valid lines have a character beyond ASCII, which confirms the encoding.
-    has_non_ascii: bool,
-}
-
-impl Scan {
-    fn is_valid_beyond_ascii(&self) -> bool {
-        self.invalid_line.is_none() && self.has_non_ascii
-    }
-
-    /// Returns the message for the invalid line.
-    pub(crate) fn problem(&self) -> String {
-        let name = self.encoding.name();
-        if self.has_non_ascii && self.encoding == UTF_8 {
-            // A code page would garble the other lines.
-            "this line is not valid UTF-8, unlike the earlier ones; retype it, and save the file as UTF-8".to_owned()
-        } else {
-            let remedies = remedies("windows-1252");
-            format!(
-                "this line is not valid {name}; {remedies}; other labels are windows-1251, gbk and shift_jis"
-            )
-        }
-    }
-}
-
-/// Decodes a file up to its first invalid bytes.
-pub(crate) fn scan(source: Source<'_>, encoding: &'static Encoding) -> Result<Scan, DataError> {
+) -> Result<Option<u64>, DataError> {
     let mut text = TextDecoder::new(decompress::open(source)?.bytes, encoding);
     let mut chunk = Vec::new();
     // Lines end in LF, CRLF or CR, so the more frequent byte counts them.
     let mut num_line_feeds = 0;
     let mut num_returns = 0;
-    let mut has_non_ascii = false;
-    let invalid_line = loop {
+    loop {
         chunk.clear();
         let result = text.read_more(&mut chunk);
         num_line_feeds += memchr::memchr_iter(b'\n', &chunk).count() as u64;
         num_returns += memchr::memchr_iter(b'\r', &chunk).count() as u64;
         match result {
-            Ok(()) if chunk.is_empty() => break None,
-            Ok(()) => has_non_ascii |= !chunk.is_ascii(),
+            Ok(()) if chunk.is_empty() => return Ok(None),
+            Ok(()) => {}
             Err(TextError::Io(error)) => return Err(DataError::io(source.path, error)),
-            Err(TextError::Malformed(_)) => {
-                // A few bytes of a code page may be valid UTF-8 by chance, so this line does not count.
-                let line_start = memchr::memrchr2(b'\n', b'\r', &chunk).unwrap_or(0);
-                has_non_ascii |= !chunk[..line_start].is_ascii();
-                break Some(1 + num_line_feeds.max(num_returns));
-            }
+            Err(TextError::Malformed(_)) => return Ok(Some(1 + num_line_feeds.max(num_returns))),
         }
-    };
-    Ok(Scan {
-        encoding,
-        invalid_line,
-        has_non_ascii,
-    })
+    }
 }
 
-fn remedies(label: &str) -> String {
+/// Returns the message for a line that is not valid in `encoding`. It suggests no code page that
+/// would garble the file's other lines.
+pub(crate) fn describe_invalid_line(
+    source: Source<'_>,
+    encoding: &'static Encoding,
+) -> Result<String, DataError> {
+    if encoding == UTF_8 && Utf8Counts::of(source)?.has_utf8_text() {
+        let problem = "this line is not valid UTF-8, unlike other text in the file; retype it, and \
+                       save the file as UTF-8";
+        return Ok(problem.to_owned());
+    }
+    Ok(format!(
+        "this line is not valid {}; {}",
+        encoding.name(),
+        remedies(
+            "windows-1252 for Western European text, windows-1251 for Cyrillic, gbk for Chinese, \
+             or shift_jis for Japanese"
+        )
+    ))
+}
+
+fn remedies(labels: &str) -> String {
     format!(
-        "save the file as UTF-8, or name its encoding, as in --set data.encoding={label} \
-         (--encoding with init, predict and evaluate)"
+        "save the file as UTF-8, or name its encoding with --set data.encoding=LABEL (--encoding \
+         with init, predict and evaluate): {labels}"
     )
 }
 
@@ -404,6 +391,26 @@ mod tests {
                 &b"caf\xc3\xa9\n\xa0\n"[..],
                 None,
                 ":2: this line is not valid UTF-8, unlike",
+            ),
+            (
+                b"\xa0\n\xa0\xa0\ncaf\xc3\xa9\n",
+                None,
+                ":1: this line is not valid UTF-8, unlike",
+            ),
+            (
+                b"\xa0 \xc3\xa9t\xc3\xa9",
+                None,
+                ":1: this line is not valid UTF-8, unlike",
+            ),
+            (
+                b"\xef\xbb\xbf\xe9t\xe9\n",
+                None,
+                ":1: this line is not valid UTF-8, unlike",
+            ),
+            (
+                b"\xa0\n\xc3\xa9t\xc3\xa9\n",
+                Some("latin1"),
+                "is UTF-8, not windows-1252; remove",
             ),
             (
                 b"a\n\xc3\xa9\xe9\n",

@@ -21,7 +21,7 @@ pub use crate::findings::{Column, Inspection, Role};
 
 /// A version string that is hashed into cache entry names. Change it whenever the inspection
 /// results change, so that results from an older build are not reused.
-const CACHE_VERSION: &str = "muster 16: data file inspection";
+const CACHE_VERSION: &str = "muster 17: data file inspection";
 
 /// Detects the format of a file for which the user specified none. `label` names the encoding of
 /// a text file.
@@ -37,14 +37,19 @@ pub fn format_of(path: &Path, label: Option<&str>) -> Result<&'static Format, Da
     if path.is_dir() {
         return Ok(&images::FORMAT);
     }
-    let encoding = match encoding::validate(path.into(), label) {
+    let encoding = match encoding::select(path.into(), label) {
         Ok(encoding) => Some(encoding),
         Err(DataError::Unsuitable { .. }) => None,
         Err(error) => return Err(error),
     };
     let mut formats = FORMATS.into_iter();
     let format = formats.find(|format| (format.could_match)(path, encoding));
-    Ok(format.expect("the last format accepts any file"))
+    let format = format.expect("the last format accepts any file");
+    // Invalid bytes make any file look like a table with a bad row. A text may keep them.
+    if format == &csv::FORMAT {
+        encoding::validate(path.into(), label)?;
+    }
+    Ok(format)
 }
 
 /// Inspects a file whose BLAKE3 digest is `digest`, or returns the cached results. `hints` holds

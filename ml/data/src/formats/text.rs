@@ -78,13 +78,12 @@ fn inspect(head: &FileHead<'_>, hints: &DataHints) -> Result<Inspection, DataErr
     }
     let label = hints.encoding.as_deref();
     let encoding = encoding::select(path.into(), label)?;
-    let scan = encoding::scan(path.into(), encoding)?;
-    let invalid_line = scan.invalid_line;
+    let invalid_line = encoding::find_invalid_line(path.into(), encoding)?;
     // Tokens are bytes, so a job may accept UTF-8 that is damaged or cut off mid-character.
     let keeps_invalid_bytes =
         encoding == UTF_8 && label.is_some() && encoding::named(path, label)? == UTF_8;
     if let Some(line) = invalid_line.filter(|_| !keeps_invalid_bytes) {
-        let mut problem = scan.problem();
+        let mut problem = encoding::describe_invalid_line(path.into(), encoding)?;
         if encoding == UTF_8 {
             problem += "; the encoding utf-8 keeps invalid bytes as tokens";
         }

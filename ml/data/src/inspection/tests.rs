@@ -18,6 +18,15 @@ fn first_matching_format_is_detected() {
 }
 
 #[test]
+fn text_that_is_cut_off_within_a_character_is_detected() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let text = "It was the best of times,\nit was the worst\n".repeat(4_000);
+    std::fs::write(&file, [text.as_bytes(), b"caf\xc3"].concat()).expect("writable");
+    let format = format_of(file.path(), Some("utf-8")).expect("readable");
+    assert_eq!(format.name, "text");
+}
+
+#[test]
 fn error_is_a_label_error_exactly_when_it_mentions_the_label_key() {
     use crate::formats::csv::{FORMAT, Label};
 
