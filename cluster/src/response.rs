@@ -124,8 +124,8 @@ pub enum Refusal {
     BadJob(String),
     /// The name belongs to an existing job whose state is incompatible with the submission.
     #[error(
-        "job {job} already exists with different settings: {}; submit under another name, \
-         or start over with --fresh",
+        "job {job} already exists with different settings: {}; undo the change to resume it, \
+         submit under another name, or start over with --fresh",
         format_changes(changes)
     )]
     IdentityMismatch {
