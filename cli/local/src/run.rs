@@ -158,6 +158,7 @@ impl Run<'_> {
                     .review_imported(&job, &client, self.folder)
                     .await;
             }
+            let mut unsaved = UnsavedSteps::start_at(reply.step);
             let first_event = match reply.status() {
                 v1::SubmitStatus::AlreadyFinished => {
                     self.revision.changes.warn_unused(&job);
@@ -174,13 +175,15 @@ impl Run<'_> {
                     self.reporter.message(&format!(
                         "job {job} was still running when the last run exited"
                     ));
-                    let num_events = client.job(&job).await?.num_events;
+                    let running = client.job(&job).await?;
                     // The leader ends the job at once if that run had asked it to stop.
                     let state = JobState::parse(&client.job(&job).await?.state);
                     if state.is_some_and(JobState::has_ended) {
                         continue;
                     }
-                    num_events
+                    let last_saved = running.last_checkpoint.map_or(0, |last| last.step);
+                    unsaved = UnsavedSteps::start_at(last_saved);
+                    running.num_events
                 }
                 _ => reply.first_event,
             };
@@ -204,7 +207,7 @@ impl Run<'_> {
                 events: client.events(&job, first_event, true),
                 client: &client,
                 stop_requested: false,
-                unsaved: UnsavedSteps::start_at(reply.step),
+                unsaved,
             };
             let outcome = self.follow(followed, supervisor, signals).await?;
             let Some((state, stop_requested)) = outcome else {
