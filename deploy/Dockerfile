@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # An image with the `muster` command, the `muster` Python package and uv. Build it from the repository root:
 #
-#   docker build -f deploy/Dockerfile -t muster:0.6.0 .
+#   docker build -f deploy/Dockerfile -t muster:0.7.0 .
 
 # Any Debian or Ubuntu image with Python 3.10 or later and pip, such as one of PyTorch's.
 ARG BASE_IMAGE=python:3.12-slim-bookworm

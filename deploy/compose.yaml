@@ -6,7 +6,7 @@
 name: muster
 
 x-muster: &muster
-  image: muster:0.6.0
+  image: muster:0.7.0
   pull_policy: never
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

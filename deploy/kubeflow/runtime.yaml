@@ -32,7 +32,7 @@ spec:
                     fsGroupChangePolicy: OnRootMismatch
                   containers:
                     - name: node
-                      image: muster:0.6.0
+                      image: muster:0.7.0
                       env:
                         - name: MUSTER_TOKEN
                           valueFrom:

@@ -13,7 +13,7 @@ from muster.sentence_transformers._trainer import TrainerMixin
 
 __all__ = ["CrossEncoderTrainer", "SentenceTransformerTrainer", "SparseEncoderTrainer", "TrainerMixin"]
 
-warn_if_untested("sentence-transformers", stock.__version__, "5.7", "6.3")
+warn_if_untested("sentence-transformers", stock.__version__, "5.7", "6.4")
 verify_overrides()
 
 
