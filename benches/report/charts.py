@@ -64,10 +64,7 @@ CHARTS = (
     Chart(
         "speed-all-reduce.svg",
         "All-reduce speed relative to Open MPI",
-        (
-            Group("all-reduce", "{ranks} ranks, {link}", "{KiB} KiB"),
-            Group("all-reduce-large", "4 KiB, TCP", "{ranks} ranks"),
-        ),
+        (Group("all-reduce", "{ranks} ranks, {link}", "{KiB} KiB"),),
     ),
 )
 

@@ -85,7 +85,7 @@ class GuideTest(DeviceCase):
         # Groups of two stand for those of eight, and the example's batch size is not a multiple of 12.
         sizes = {"8": "2", "16": "4", "12": "8"}
         found = commands(SHARDED_MODELS, "(?:run|check)")
-        self.assertEqual(len(found), 6)
+        self.assertEqual(len(found), 7)
         for arguments in found:
             with self.subTest(arguments):
                 folder = self.folder()
