@@ -19,6 +19,10 @@ use crate::source::Source;
 /// The number of bytes decoded at a time.
 const CHUNK_BYTES: usize = 1 << 16;
 
+/// The labels that an error suggests besides windows-1252.
+const OTHER_LABELS: &str = "windows-1251 for Cyrillic, gbk for Simplified Chinese, big5 for \
+                            Traditional Chinese, or shift_jis for Japanese";
+
 /// Reads the label in `data.encoding`.
 ///
 /// # Errors
@@ -102,8 +106,8 @@ pub(crate) fn select(
     }
     if let Some(label) = utf16_label(&head) {
         let problem = format!(
-            "the file looks like UTF-16 without a byte-order mark; {}",
-            remedies(label)
+            "the file looks like UTF-16 without a byte-order mark; save it as UTF-8, or {}",
+            how_to_name(label)
         );
         return Err(DataError::row(path, 1, problem));
     }
@@ -113,9 +117,12 @@ pub(crate) fn select(
         return Err(DataError::unsuitable(path, problem));
     }
     // A code page would garble such a file without an error.
-    if encoding != UTF_8 && Utf8Counts::of(source)?.is_mostly_valid() {
+    if encoding != UTF_8 && Utf8Counts::of(source)?.rules_out(encoding) {
         let name = encoding.name();
-        let problem = format!("the file is UTF-8, not {name}; remove data.encoding or --encoding");
+        let problem = format!(
+            "the file is UTF-8, not {name}; remove data.encoding or --encoding, or restore the \
+             original file to resume a job that started with it"
+        );
         return Err(DataError::row(path, 1, problem));
     }
     Ok(encoding)
@@ -168,24 +175,24 @@ pub(crate) fn describe_invalid_line(
     encoding: &'static Encoding,
 ) -> Result<String, DataError> {
     if encoding == UTF_8 && Utf8Counts::of(source)?.has_utf8_text() {
-        let problem = "this line is not valid UTF-8, unlike other text in the file; retype it, and \
-                       save the file as UTF-8";
-        return Ok(problem.to_owned());
+        return Ok(format!(
+            "this line is not valid UTF-8, unlike other text in the file; retype it, and save the \
+             file as UTF-8. If the whole file is in a Cyrillic or East Asian code page, {}",
+            how_to_name(OTHER_LABELS)
+        ));
     }
+    let labels = format!("windows-1252 for Western European text, {OTHER_LABELS}");
     Ok(format!(
-        "this line is not valid {}; {}",
+        "this line is not valid {}; save the file as UTF-8, or {}",
         encoding.name(),
-        remedies(
-            "windows-1252 for Western European text, windows-1251 for Cyrillic, gbk for Chinese, \
-             or shift_jis for Japanese"
-        )
+        how_to_name(&labels)
     ))
 }
 
-fn remedies(labels: &str) -> String {
+fn how_to_name(labels: &str) -> String {
     format!(
-        "save the file as UTF-8, or name its encoding with --set data.encoding=LABEL (--encoding \
-         with init, predict and evaluate): {labels}"
+        "name its encoding with --set data.encoding=LABEL (--encoding with init, predict and \
+         evaluate): {labels}"
     )
 }
 
@@ -428,6 +435,28 @@ mod tests {
             let problem = validate(file.path().into(), label).unwrap_err().to_string();
             assert!(problem.contains(expected), "{problem}");
         }
+    }
+
+    #[test]
+    fn one_utf8_line_keeps_the_error_from_suggesting_windows_1252() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let bytes = [&b"K\xf6ln\n".repeat(200)[..], "Köln\n".as_bytes()].concat();
+        std::fs::write(&file, bytes).unwrap();
+        let problem = validate(file.path().into(), None).unwrap_err().to_string();
+        assert!(problem.contains("unlike other text"), "{problem}");
+        assert!(!problem.contains("1252"), "{problem}");
+    }
+
+    #[test]
+    fn code_page_whose_words_are_valid_utf8_by_chance_is_accepted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        // In GBK, the first character is valid UTF-8, and the second is not.
+        let text = "女\n".repeat(9) + "男\n";
+        std::fs::write(&file, encoding_rs::GBK.encode(&text).0).unwrap();
+        let problem = validate(file.path().into(), None).unwrap_err().to_string();
+        assert!(problem.contains("gbk for Simplified Chinese"), "{problem}");
+        let encoding = validate(file.path().into(), Some("gbk")).unwrap();
+        assert_eq!(encoding, encoding_rs::GBK);
     }
 
     #[test]

@@ -77,6 +77,19 @@ fn model_of_utf8_reads_a_code_page_that_is_named() {
 }
 
 #[test]
+fn init_keeps_a_corpus_that_is_cut_off_if_it_is_named_utf8() {
+    let sandbox = project();
+    let text = "Привет, мир. Это тест.\n".repeat(300);
+    write(&sandbox, "cut.txt", [text.as_bytes(), b"\xd0"].concat());
+    let init = "init cut.txt --family gpt";
+    assert_rejected(&sandbox, init, "the encoding utf-8 keeps invalid bytes");
+    run_ok(&sandbox, &format!("{init} --encoding utf-8"));
+    let job = fs::read_to_string(sandbox.path().join("cut.toml")).unwrap();
+    assert!(job.contains(r#"format = "text""#), "{job}");
+    assert!(job.contains(r#"encoding = "utf-8""#), "{job}");
+}
+
+#[test]
 fn job_resumes_with_the_encoding_in_its_run_or_its_checkpoints() {
     let expected = train(&project(), "job.toml", 1, NAMED).hashes();
     for (version, loses_state) in [("data.parser_version=6", false), ("", true)] {

@@ -8,6 +8,7 @@ use clap::builder::PossibleValuesParser;
 use muster_cluster::job::key::Default as KeyDefault;
 use muster_cluster::job::{JobDraft, Key, Override, is_url};
 use muster_data::formats::csv::{self, ParserVersion};
+use muster_data::formats::text;
 use muster_data::inspection::{self, Inspection};
 use muster_data::{DataError, DataHints, FORMATS, Format, Objective};
 use muster_job::keys;
@@ -80,9 +81,13 @@ pub(crate) fn detect_format(
     family: Option<&str>,
     encoding: Option<&str>,
 ) -> Result<&'static Format, DataError> {
-    let format = inspection::format_of(file, encoding)?;
     let wants_tokens = (FAMILIES.iter())
         .any(|other| Some(other.name()) == family && other.takes() == InputKind::Tokens);
+    let format = match inspection::format_of(file, encoding) {
+        // A text may keep invalid bytes, and its inspection reports any other problem.
+        Err(_) if wants_tokens => &text::FORMAT,
+        format => format?,
+    };
     let is_table = format.is_tokens()
         && !wants_tokens
         && (csv::is_single_column(file, encoding) || csv::is_grouped_table(file, encoding));

@@ -3,6 +3,8 @@
 
 use std::io::{BufRead as _, BufReader, Read as _};
 
+use encoding_rs::{Encoding, WINDOWS_1252};
+
 use crate::decompress;
 use crate::error::DataError;
 use crate::source::Source;
@@ -10,17 +12,13 @@ use crate::source::Source;
 /// A longer line counts as several, which bounds the memory.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 
-/// A few percent of the lines in an East Asian code page are valid UTF-8 by chance.
-const MAX_INVALID_LINES_PER_VALID_LINE: u64 = 10;
-
 /// The characters and lines of a file that are not ASCII.
 #[derive(Default)]
 pub(super) struct Utf8Counts {
     has_bom: bool,
     num_valid_chars: u64,
     num_invalid_chars: u64,
-    num_valid_lines: u64,
-    num_invalid_lines: u64,
+    has_valid_line: bool,
 }
 
 impl Utf8Counts {
@@ -53,23 +51,19 @@ impl Utf8Counts {
             num_invalid += u64::from(!chunk.invalid().is_empty());
         }
         self.num_invalid_chars += num_invalid;
-        if num_invalid == 0 {
-            self.num_valid_lines += 1;
-        } else {
-            self.num_invalid_lines += 1;
-        }
+        self.has_valid_line |= num_invalid == 0;
     }
 
-    /// Whether the file is UTF-8, perhaps with damage. A stricter test would refuse to resume stored
-    /// jobs that read such a file as a code page.
-    pub(super) fn is_mostly_valid(&self) -> bool {
-        self.num_valid_chars > self.num_invalid_chars
+    /// Whether the file is UTF-8, perhaps with damage, rather than `code_page`. Both margins let
+    /// stored jobs resume, whose files may have as many valid characters as invalid ones.
+    pub(super) fn rules_out(&self, code_page: &'static Encoding) -> bool {
+        // Common Cyrillic and East Asian words are valid UTF-8 by chance, unlike Western ones.
+        let margin = if code_page == WINDOWS_1252 { 1 } else { 20 };
+        self.num_valid_chars > margin * self.num_invalid_chars
     }
 
-    /// Whether at least a part of the file is UTF-8.
+    /// Whether windows-1252 would garble some of the file.
     pub(super) fn has_utf8_text(&self) -> bool {
-        self.has_bom
-            || self.is_mostly_valid()
-            || self.num_valid_lines * MAX_INVALID_LINES_PER_VALID_LINE >= self.num_invalid_lines
+        self.has_bom || self.has_valid_line || self.rules_out(WINDOWS_1252)
     }
 }

@@ -479,8 +479,8 @@ fn code_page_is_refused_unless_the_job_names_it() {
             inspect_bytes("rows.csv", &bytes, &hints()).expect_err("a code page"),
             "rows.csv:3: this line is not valid UTF-8; save the file as UTF-8, or name its \
              encoding with --set data.encoding=LABEL (--encoding with init, predict and evaluate): \
-             windows-1252 for Western European text, windows-1251 for Cyrillic, gbk for Chinese, \
-             or shift_jis for Japanese"
+             windows-1252 for Western European text, windows-1251 for Cyrillic, gbk for Simplified \
+             Chinese, big5 for Traditional Chinese, or shift_jis for Japanese"
         );
         let named = DataHints {
             encoding: Some(encoding.name().to_owned()),
