@@ -20,7 +20,7 @@ EXACT_TYPES = ["float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8"
 
 
 class Model(nn.Module):
-    """A model with tied weights, BatchNorm, buffers of many types, and a name that resembles optimizer state."""
+    """A model with tied weights, BatchNorm, buffers of many types, and names that a checkpoint uses itself."""
 
     def __init__(self):
         super().__init__()
@@ -29,12 +29,14 @@ class Model(nn.Module):
         self.optimizer = nn.Sequential(nn.Linear(3, 3))
         self.head = nn.Linear(3, 5, bias=False)
         self.head.weight = self.table.weight
+        self.rest = nn.Parameter(torch.ones(5))
+        self.journal = nn.Parameter(torch.ones(5))
         self.register_buffer("scratch", torch.ones(2), persistent=False)
         for name in EXACT_TYPES:
             self.register_buffer(f"{name}_buffer", torch.tensor([-3, 0, 100]).to(getattr(torch, name)))
 
     def forward(self, x):
-        return self.head(self.optimizer(self.norm(self.table(x))))
+        return self.head(self.optimizer(self.norm(self.table(x)))) * self.rest + self.journal
 
 
 def train(variant):

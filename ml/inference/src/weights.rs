@@ -3,8 +3,8 @@
 //!
 //! Such a checkpoint has no model card (the architecture metadata of a built-in model). Its f32
 //! tensors are the trainable parameters, the buffers, the optimizer state
-//! (`optimizer.N.PARAMETER.KEY`), and `rest`. The `rest` tensor holds the remaining Python state as
-//! raw bytes, and ends with:
+//! (`optimizer.N.PARAMETER.KEY`), a trainer's `journal`, and `rest`. The `rest` tensor holds the
+//! remaining Python state as raw bytes, and ends with:
 //!
 //! | bytes | contents |
 //! |---|---|
@@ -31,6 +31,7 @@ use tempfile::NamedTempFile;
 use crate::Error;
 
 const PYTHON_STATE_TENSOR: &str = "rest";
+const JOURNAL_TENSOR: &str = "journal";
 const MAGIC: &[u8] = b"weights\x01";
 const ORDER_BYTES: usize = 32;
 
@@ -103,6 +104,7 @@ impl ProgramWeights {
             });
         let model_tensor_names = saved.tensors.keys().filter(|name| {
             *name != PYTHON_STATE_TENSOR
+                && !is_journal(name, saved)
                 && !is_optimizer_state(name, saved)
                 && !description.omit.contains(*name)
         });
@@ -202,6 +204,18 @@ impl StateDictInfo {
             .map(Some)
             .map_err(|error| error.to_string())
     }
+}
+
+/// Returns whether `name` is a trainer's log history. A model's own tensor may have that name too,
+/// so the tensor must be a vector, and have no optimizer state.
+fn is_journal(name: &str, saved: &SavedModel) -> bool {
+    let is_slot = |other: &String| {
+        let mut parts = other.split('.');
+        parts.next() == Some("optimizer") && parts.nth(1) == Some(JOURNAL_TENSOR)
+    };
+    name == JOURNAL_TENSOR
+        && saved.tensors[name].shape.len() == 1
+        && !saved.tensors.keys().any(is_slot)
 }
 
 /// Returns whether `name` is `optimizer.N.PARAMETER.KEY`. A model may also have a submodule that is

@@ -199,7 +199,10 @@ class State:
         self._plan_memory()
 
     def _plan_memory(self) -> None:
-        model: list[tuple[str, Tensor]] = [*self.parameters, *self.buffers.named]
+        # A checkpoint cannot have a name twice. The description maps such a key to the name that is stored.
+        taken = {"rest", "journal"} if self._journal else {"rest"}
+        named: list[tuple[str, Tensor]] = [*self.parameters, *self.buffers.named]
+        model = [(f".{name}" if name in taken else name, tensor) for name, tensor in named]
         description = describe_weights(model, self.weights())
         # A journal takes all of the reserved space.
         reserve_bytes = 0 if self._journal else self._reserve_bytes

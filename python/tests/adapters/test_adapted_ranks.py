@@ -29,7 +29,9 @@ def test_script_matches_two_processes_and_survives_a_kill(tmp_path, variation):
     # Only the order of sums differs.
     torch.testing.assert_close(adapted, stock, atol=2e-6, rtol=0)
     killed, output = train(tmp_path / "killed", variation, options=["--adapt"], ranks=2, kills=[KILL])
-    assert [text for text in re.findall("warning: .*", output) if "trains on duplicates" not in text] == []
+    # If the killed program starts slowly, the other one becomes the first, and starts again if it has read its rank.
+    expected = "trains on duplicates|restarting the program at step"
+    assert [text for text in re.findall("warning: .*", output) if not re.search(expected, text)] == []
     torch.testing.assert_close(killed, adapted, atol=0, rtol=0)
 
 
@@ -94,7 +96,9 @@ def test_second_call_of_train_keeps_the_first_result(tmp_path):
     command = [MUSTER, "export", "job", "weights.safetensors"]
     subprocess.run(command, cwd=tmp_path, env={"MUSTER_STATE": str(tmp_path / "state")}, check=True)
     exported = pytest.importorskip("safetensors.torch").load_file(tmp_path / "weights.safetensors")
-    assert torch.equal(exported["weight"], torch.load(tmp_path / "result")["weight"])
+    result = torch.load(tmp_path / "result")
+    assert torch.equal(exported["weight"], result["weight"])
+    assert "journal" not in exported
 
 
 def test_constructor_takes_a_name_that_only_its_decorator_knows(tmp_path):
