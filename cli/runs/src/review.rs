@@ -13,6 +13,7 @@ mod repetition;
 
 use muster_client::Client;
 use muster_cluster::job::JobSpec;
+use muster_cluster::job::keys::program::GROUP_SIZE;
 use muster_cluster::job::source::{CODE, EDITED, INPUT_RECORD, LEFT_LOOP, RERUN, Source};
 use muster_cluster::job::spec::StopSpec;
 use muster_cluster::state::EndCause;
@@ -165,11 +166,16 @@ fn warn_about_idle_ranks(requested: &JobSpec, continued: &JobSpec) {
     let num_used = continued.workers.max;
     if num_used < num_requested {
         let shards = format_count(continued.num_shards.into(), "shard");
+        let remedy = if continued.table().get(GROUP_SIZE).is_some() {
+            "raise --group-size, or start over with --fresh"
+        } else {
+            "start over with --fresh"
+        };
         notice::warn(
             WarningKind::Speed,
             &format!(
-                "using only {num_used} of the {num_requested} ranks, because the job keeps the {shards} \
-             of its first launch; to use them all, start over with --fresh"
+                "using only {num_used} of the {num_requested} ranks, because the job keeps the \
+                 {shards} of its first launch; to use them all, {remedy}"
             ),
         );
     }

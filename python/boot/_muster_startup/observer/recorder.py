@@ -117,7 +117,7 @@ class Recorder:
         if plan.is_stock and self._trainer.num_processes() != plan.num_processes:
             self.give_up(
                 f"the stock trainer has a world size of {self._trainer.num_processes()} when it is started on"
-                f" {plan.num_processes} processes; set its devices, or pass that size as --shards"
+                f" {plan.num_processes} processes; set Lightning's devices, or use_cpu=True for Transformers on CPUs"
             )
         if plan.varies_noise and not self._step:
             generators.advance(generators.owned_generators(self._trainer.model()))

@@ -73,7 +73,7 @@ pub(super) struct ProgramOptions {
     groups: GroupFlags,
     /// How long ranks wait for a stuck rank: a duration such as 45m, or "off". A torchrun script
     /// is then restarted [default: only warn, after 1m]. With muster.Run, that rank is replaced
-    /// [default: 30m; never less than 600 times --detect-ms]
+    /// [default: 30m; never less than 600 heartbeat timeouts]
     #[arg(long, value_name = "DURATION", value_parser = parse_hang_timeout)]
     pub(super) hang_timeout: Option<String>,
     /// OMP_NUM_THREADS for each rank [default: its current value, or else 1; unset for a torchrun
