@@ -345,7 +345,8 @@ class Run:
             epochs: The total number of epochs, which may be fractional unless the data is streamed.
             num_workers: The number of loader processes, which prefetch samples, by default the loader's own. Does not
                 affect the results.
-            count: The number of batches. With ``epochs``, the limit that is reached first applies.
+            count: The number of steps, whatever ``accumulate`` is. Several ``rounds`` count as one. With ``epochs``,
+                the limit that is reached first applies.
             accumulate: The number of consecutive batches of a loader or stream that form the batch of one step.
             micro_batch_size: The maximum number of samples in one iteration of the inner loop. Larger shards are split.
             batches_per_epoch: The maximum number of batches that an epoch takes from a loader or stream.

@@ -102,6 +102,24 @@ class TransformersTest(TrainerCase):
         options = {"fsdp_config": {"activation_checkpointing": True}, "dataloader_drop_last": True}
         self.assert_matches_stock(shards=8, lora=True, save_total_limit=1, **options)
 
+    @pytest.mark.full
+    def test_job_resumes_with_another_group_size_and_the_same_global_batch(self):
+        def run(size, code, accumulation):
+            # Filling the last batch would give the two sizes epochs of different lengths.
+            options = {"gradient_accumulation_steps": accumulation, "dataloader_drop_last": True}
+            python, *script = self.command("muster", options)
+            return self.run_groups(folder, groups=1, size=size, shards=1, script=script, python=python, code=code)
+
+        folder = self.folder()
+        Faults(folder).arm("raise program", "forward", 0, step=3)
+        run(size=2, code=1, accumulation=2)
+        self.assertIn("change it back", run(size=4, code=1, accumulation=2))
+        self.assertRegex(run(size=4, code=0, accumulation=1), "resum.* step [23]")
+        expected = self.train(shards=1, dataloader_drop_last=True)
+        weights = [torch.load(each / "result")["weights"] for each in (folder, expected)]
+        # The float32 gradients are added in another order.
+        torch.testing.assert_close(*weights, rtol=2e-6, atol=2e-6)
+
     def test_kills_change_nothing(self):
         self.assert_kills_change_nothing([("save", 2, 0), ("forward", 4, 1)])
 
