@@ -39,6 +39,10 @@ class SixthReleaseTest(SecondReleaseTest):
     recording = RECORDINGS / "0.6.0"
 
 
+class SeventhReleaseTest(SecondReleaseTest):
+    recording = RECORDINGS / "0.7.0"
+
+
 class ProgramTest(ReleasedTest):
     def assert_replays(self, folder: str, job: str, events: list[Json], step: int, *options: str) -> None:
         """Check that a replay of the steps since the last checkpoint ends with the recorded samples and loss."""

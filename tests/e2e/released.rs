@@ -35,6 +35,7 @@ const THIRD_RELEASE: &str = "97a48961";
 const FOURTH_RELEASE: &str = "35e5dfb1";
 const FIFTH_RELEASE: &str = "0.5.0";
 const SIXTH_RELEASE: &str = "0.6.0";
+const SEVENTH_RELEASE: &str = "0.7.0";
 
 const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released");
 
@@ -127,6 +128,7 @@ fn every_recorded_key_of_a_program_job_is_known() {
         FOURTH_RELEASE,
         FIFTH_RELEASE,
         SIXTH_RELEASE,
+        SEVENTH_RELEASE,
     ] {
         let reference = format!("{RECORDINGS}/{release}/program-reference.toml");
         let recorded = keys(&fs::read_to_string(reference).unwrap());

@@ -33,10 +33,16 @@ INPUTS = RECORDINGS / "0.5.0"
 # The stored data contains this absolute path.
 ROOT = Path("/var/tmp/muster-released")
 PORT = 4611
-PARSER_VERSION = 5
+PARSER_VERSION = 6
 HASHES = ("arena_hash", "optimizer_hash", "trace")
 # The file that each model of `models.tar.gz` predicts.
-NEW_DATA = {"sales": "sales.csv", "meters": "new-meters.csv", "scans": "new-scans", "parts": "new-parts.parquet"}
+NEW_DATA = {
+    "sales": "sales.csv",
+    "meters": "new-meters.csv",
+    "scans": "new-scans",
+    "parts": "new-parts.parquet",
+    "orders": "new-orders.csv",
+}
 
 Json = dict[str, Any]
 
@@ -47,10 +53,11 @@ class Muster:
     def __init__(self, binary: Path, folder: Path) -> None:
         self.binary = binary
         self.folder = folder
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("MUSTER_")}
-        self.environment = inherited | {
+        # A record of inputs has a digest of each variable, and the recording has its key, so few are passed on.
+        self.environment = {
+            "HOME": str(Path.home()),
             "MUSTER_STATE": str(ROOT / "state"),
-            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.defpath]),
             "PYTHONDONTWRITEBYTECODE": "1",
             "PYTHONPATH": str(RECORDINGS.parents[1] / "python"),
             "XDG_CONFIG_HOME": str(ROOT / "config"),
@@ -169,6 +176,9 @@ def list_commands(muster: Muster, *command: str) -> Iterator[tuple[str, list[str
 def record_state(muster: Muster, output: Path) -> None:
     for name in ("whole.toml", "segments.toml"):
         edit(muster.folder / name, r"epochs = \d+", "epochs = 50")
+    # The program completes only if its checkpoint has kept this variable.
+    edit(muster.folder / "loop.py", "\nfor step in", "\nnum_updates = 0\nfor step in")
+    edit(muster.folder / "loop.py", r"\nassert ", "\n    num_updates += 1\nassert num_updates == ")
     # The changed setting becomes part of the job's ledger.
     muster.interrupt("train", "whole.toml", "--json", after_step=110)
     commands = [
@@ -222,6 +232,7 @@ def record_cluster(muster: Muster) -> list[str]:
 
 def record_models(muster: Muster, output: Path) -> None:
     write_parts(muster.folder)
+    write_orders(muster.folder)
     models = {}
     for name, data in NEW_DATA.items():
         job = f"{name}.toml"
@@ -254,6 +265,19 @@ def write_parts(folder: Path) -> None:
     shutil.copy(folder / "scans.toml", job)
     edit(job, 'name = "scans"', 'name = "parts"')
     edit(job, 'source = "scans"', 'source = "parts.parquet", label = "code"')
+
+
+def write_orders(folder: Path) -> None:
+    """Write a job whose table is in a code page, and has a category with enough values to be embedded."""
+    rows = [f"Müller {row % 1100},{row % 7 / 2},{['früh', 'spät'][row % 7 > 2]}\n" for row in range(2200)]
+    header = "customer,weight,arrival\n"
+    (folder / "orders.csv").write_text(header + "".join(rows), encoding="cp1252")
+    (folder / "new-orders.csv").write_text(header + "".join(rows[:6]), encoding="utf-8")
+    job = folder / "orders.toml"
+    shutil.copy(folder / "scans.toml", job)
+    edit(job, 'name = "scans"', 'name = "orders"')
+    data = 'source = "orders.csv", encoding = "windows-1252", label = "arrival", types = ["customer=category"]'
+    edit(job, 'source = "scans"', data)
 
 
 def edit(file: Path, pattern: str, replacement: str) -> None:

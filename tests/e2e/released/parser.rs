@@ -1,16 +1,23 @@
-//! Models that read their data with parser version 3 (the fourth release), 4 (the fifth) or 5 (the
-//! sixth).
+//! Models that read their data with parser version 3 (the fourth release), up to version 6 (the
+//! seventh).
 
 use serde_json::Value;
 
 use super::models::{StoppedJob, sandbox_with_recorded_state, unpack_models};
-use super::{FIFTH_RELEASE, FOURTH_RELEASE, RECORDED_DIR, SIXTH_RELEASE, distance, json_lines};
+use super::{
+    FIFTH_RELEASE, FOURTH_RELEASE, RECORDED_DIR, SEVENTH_RELEASE, SIXTH_RELEASE, distance,
+    json_lines,
+};
 
 /// Each release with its recorded jobs.
-const RELEASES: [(&str, &[&str]); 3] = [
+const RELEASES: [(&str, &[&str]); 4] = [
     (FOURTH_RELEASE, &["sales", "meters", "scans"]),
     (FIFTH_RELEASE, &["sales", "meters", "scans"]),
     (SIXTH_RELEASE, &["sales", "meters", "scans", "parts"]),
+    (
+        SEVENTH_RELEASE,
+        &["sales", "meters", "scans", "parts", "orders"],
+    ),
 ];
 
 fn stopped_job(release: &str, name: &str) -> StoppedJob {

@@ -43,6 +43,11 @@ macro_rules! test_each_release {
             fn release_6() {
                 super::$test(crate::released::SIXTH_RELEASE);
             }
+
+            #[test]
+            fn release_7() {
+                super::$test(crate::released::SEVENTH_RELEASE);
+            }
         }
     )+};
 }
