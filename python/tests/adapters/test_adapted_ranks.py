@@ -30,7 +30,9 @@ def test_script_matches_two_processes_and_survives_a_kill(tmp_path, variation):
     torch.testing.assert_close(adapted, stock, atol=2e-6, rtol=0)
     killed, output = train(tmp_path / "killed", variation, options=["--adapt"], ranks=2, kills=[KILL])
     # If the killed program starts slowly, the other one becomes the first, and starts again if it has read its rank.
-    expected = "trains on duplicates|restarting the program at step"
+    expected = "trains on duplicates"
+    if variation == "reads_rank":
+        expected += "|restarting the program at step"
     assert [text for text in re.findall("warning: .*", output) if not re.search(expected, text)] == []
     torch.testing.assert_close(killed, adapted, atol=0, rtol=0)
 
