@@ -399,6 +399,37 @@ def test_dataset_that_outlives_its_loaders_starts_each_epoch_anew():
     assert train_on(make, [4], shards=1, epochs=2)[0] == [*range(12)] * 2
 
 
+class Rotating(IterableDataset):
+    """Its state includes the epoch, as that of Hugging Face Datasets does."""
+
+    epoch = position = 0
+
+    def __iter__(self):
+        while self.position < 12:
+            self.position += 1
+            yield (self.position - 1 + self.epoch) % 12
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def state_dict(self):
+        return {"epoch": self.epoch, "position": self.position}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+@pytest.mark.parametrize("crashes", [[], [4], [5]])
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_initial_state_does_not_undo_set_epoch(is_stream, crashes):
+    def make():
+        loader = DataLoader(Rotating(), 4)
+        return muster.Stream(lambda *_: loader) if is_stream else loader
+
+    rows = [(row + epoch) % 12 for epoch in range(3) for row in range(12)]
+    assert train_on(make, crashes, shards=1, epochs=3) == (rows, [])
+
+
 def test_way_to_seek_that_fails_falls_back_to_skipping():
     class Unsavable(Resumable):
         def state_dict(self):

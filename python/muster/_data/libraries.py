@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from muster._data.samples import unwrap_all
+from muster._data.samples import set_epoch, unwrap_all
 
 
 def is_counted(dataset: object) -> bool:
@@ -45,9 +45,17 @@ def omits_buffer(stream: object) -> bool:
     return any("BufferShuffled" in type(part).__name__ for part in unwrap_all(stream))
 
 
-def sets_own_epoch(stream: object) -> bool:
-    """Return whether a loader gives its dataset the epoch. Another number would end up in its next state."""
-    return _is_instance(stream, "litdata", "StreamingDataLoader")
+def set_stream_epoch(stream: Any, epoch: int) -> None:
+    """Call ``set_epoch`` on the parts of a stream whose initial state has just been saved or loaded."""
+    if _is_instance(stream, "litdata", "StreamingDataLoader"):
+        # It gives its dataset the epoch. Another number would end up in its next state.
+        return
+    is_stateful_loader = _is_instance(stream, "torchdata.stateful_dataloader", "StatefulDataLoader")
+    if epoch and is_stateful_loader and any(hasattr(part, "set_epoch") for part in unwrap_all(stream)):
+        # Its `state_dict` applies a loaded state, and starts the workers with the old epoch. An empty state stops them.
+        stream.state_dict()
+        stream.load_state_dict({})
+    set_epoch(stream, epoch)
 
 
 def set_epoch_counters(stream: Any, epoch: int) -> None:

@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from muster._data import libraries
 from muster._data.generators import OwnedGenerators
 from muster._data.loader_parts import bases_of
-from muster._data.samples import set_epoch
 from muster._random import seed_for
 from muster._serialize import dumps, loads
 from muster._types import Sample
@@ -95,17 +94,17 @@ class Opener:
             self._find_way_to_seek()
         if self._stateful is not previous_stateful:
             self._initial_state = self.state(verify=True) if self.has_state else None
-        if not libraries.sets_own_epoch(self.stream):
-            set_epoch(self.stream, epoch)
+        elif self._initial_state is not None and state is None:
+            # An epoch must not depend on what this process happened to read before. This state may include an epoch,
+            # so it is loaded first.
+            self._stateful.load_state_dict(loads(self._initial_state))
+        libraries.set_stream_epoch(self.stream, epoch)
         if self._is_shared:
             libraries.set_epoch_counters(self.stream, epoch)
         reached = start if self.takes_start else 0
         if self.has_state and state is not None:
             self._stateful.load_state_dict(loads(state))
             reached = start
-        elif self._stateful is previous_stateful and self._initial_state is not None:
-            # An epoch must not depend on what this process happened to read before.
-            self._stateful.load_state_dict(loads(self._initial_state))
         elif self._counted and not self.takes_start:
             dataset, batch_size = self._counted
             libraries.seek_counted(dataset, epoch, start * batch_size)

@@ -65,9 +65,10 @@ def train(data, tmp_path):
 
 
 SEEKING = ["litdata_per_shard", "litdata_plain", "litdata_loader", "mosaic_per_shard", "mosaic_own_loader"]
-SEEKING += ["mosaic_loader", "torchdata_loader", "datasets_in_order"]
-SKIPPING = ["webdataset_seeded", "webdataset_shared", "datasets_shuffled"]
+SEEKING += ["mosaic_loader", "torchdata_loader", "torchdata_shared", "datasets_in_order"]
+SKIPPING = ["webdataset_seeded", "webdataset_shared", "datasets_shuffled", "datasets_shared"]
 RESHUFFLED = ["litdata_plain", "litdata_loader", "mosaic_per_shard", "mosaic_loader", "datasets_shuffled"]
+RESHUFFLED += ["datasets_shared", "torchdata_loader", "torchdata_shared"]
 
 
 @pytest.mark.parametrize("stream", SEEKING + SKIPPING)

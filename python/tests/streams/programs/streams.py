@@ -1,5 +1,6 @@
 """The numbers below `LENGTH` in the format of each library, and the ways to read them."""
 
+import functools
 import os
 import sys
 from pathlib import Path
@@ -127,26 +128,33 @@ def mosaic_loader():
 class Counter(IterableDataset):
     def __init__(self, shard, num_shards):
         self.rows = range(shard, LENGTH, num_shards)
-        self.position = 0
+        self.epoch = self.position = 0
 
     def __iter__(self):
         worker = torch.utils.data.get_worker_info()
-        rows = self.rows[worker.id :: worker.num_workers]
+        rows = self.rows[worker.id :: worker.num_workers][:: -1 if self.epoch else 1]
         while self.position < len(rows):
             self.position += 1
             yield decode(rows[self.position - 1])
 
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
     def state_dict(self):
-        return {"position": self.position}
+        return {"epoch": self.epoch, "position": self.position}
 
     def load_state_dict(self, state):
-        self.position = state["position"]
+        vars(self).update(state)
 
 
 def torchdata_loader():
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     return muster.Stream(lambda *shard: StatefulDataLoader(Counter(*shard), SIZE, num_workers=2))
+
+
+def torchdata_shared():
+    return muster.Stream(functools.cache(torchdata_loader().open))
 
 
 def parquet_files(shard, num_shards):
@@ -167,6 +175,10 @@ def datasets_in_order():
 
 def datasets_shuffled():
     return muster.Stream(lambda *shard: decoded(parquet_files(*shard).shuffle(seed=1, buffer_size=32)))
+
+
+def datasets_shared():
+    return muster.Stream(functools.cache(datasets_shuffled().open))
 
 
 if __name__ == "__main__":
