@@ -23,12 +23,17 @@ class _AppendingWriter(ExperimentWriter):
     """A CSV writer that appends to an earlier process's file. Lightning's writer would delete that file."""
 
     def _check_log_dir_exists(self) -> None:
+        pass
+
+    def save(self) -> None:
+        # If the job has a new folder, the earlier file is copied there after this writer was created.
         filesystem = internals.writer_filesystem(self)
-        if filesystem.isfile(self.metrics_file_path):
+        if self.metrics and filesystem.isfile(self.metrics_file_path):
             with filesystem.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
             if not self.metrics_keys:
                 filesystem.rm_file(self.metrics_file_path)
+        super().save()
 
 
 class Outputs:
@@ -51,7 +56,7 @@ class Outputs:
                 if internals.logger_version(logger) != version:
                     internals.logger_version.set(logger, version)
                     internals.logger_writer.set(logger, None)
-        if self._trainer.is_global_zero and not self._record.claim("first rank"):
+        if self._trainer.is_global_zero and (not self._record.claim("first rank") or launch_plan().has_checkpoint):
             self._append_to_log_files()
 
     def set_first(self, is_first: bool, is_in_epoch: bool, is_validating: bool) -> None:

@@ -1,5 +1,6 @@
 """Runs `hydra_script.py`, in which every process has a timestamped output folder of its own."""
 
+import csv
 import json
 import re
 import tempfile
@@ -60,3 +61,7 @@ class HydraTest(unittest.TestCase):
         # A single rank must restart, both at the start of an epoch and within one.
         result, outcome = self.train("resumed", ranks=1, kills=kills(8, 10))
         self.assertEqual((result, outcome.num_kills), (self.expected, 2), outcome.output)
+        shared_folder = max(self.root.glob("resumed/logs/*/.muster")).parent
+        with open(shared_folder / "csv/version_0/metrics.csv") as file:
+            validated = {row["step"] for row in csv.DictReader(file) if row["val/loss"]}
+        self.assertEqual(validated, {"3", "7", "11"})

@@ -113,10 +113,10 @@ class Ranks(unittest.TestCase):
 
     @pytest.mark.full
     def test_run_that_has_stopped_early_ends_again_with_the_same_results(self):
-        for ranks, kills in [(1, [self.kill("after fit", 0)]), (2, [])]:
-            self.assertEqual(
-                self.train(self.folder(), ranks=ranks, kills=kills)[0]["metrics"], self.expected["metrics"]
-            )
+        # The script reads the plan of its kills, so another plan would change the job.
+        for ranks in (1, 2):
+            result, _ = self.train(self.folder(), ranks=ranks, kills=[self.kill("after fit", 0)])
+            self.assertEqual(result["metrics"], self.expected["metrics"])
 
     @pytest.mark.full
     def test_run_that_has_stopped_early_continues_with_more_epochs(self):
