@@ -30,7 +30,7 @@ class Model(nn.Module):
         self.head = nn.Linear(3, 5, bias=False)
         self.head.weight = self.table.weight
         self.rest = nn.Parameter(torch.ones(5))
-        self.journal = nn.Parameter(torch.ones(5))
+        self.register_buffer("journal", torch.ones(5))
         self.register_buffer("scratch", torch.ones(2), persistent=False)
         for name in EXACT_TYPES:
             self.register_buffer(f"{name}_buffer", torch.tensor([-3, 0, 100]).to(getattr(torch, name)))

@@ -32,6 +32,8 @@ use crate::Error;
 
 const PYTHON_STATE_TENSOR: &str = "rest";
 const JOURNAL_TENSOR: &str = "journal";
+/// The shape of every trainer's journal: `MAX_BYTES` of `muster/transformers/_history.py`, as f32.
+const JOURNAL_SHAPE: [usize; 1] = [1 << 20];
 const MAGIC: &[u8] = b"weights\x01";
 const ORDER_BYTES: usize = 32;
 
@@ -207,14 +209,14 @@ impl StateDictInfo {
 }
 
 /// Returns whether `name` is a trainer's log history. A model's own tensor may have that name too,
-/// so the tensor must be a vector, and have no optimizer state.
+/// so the tensor must have the journal's shape, and no optimizer state.
 fn is_journal(name: &str, saved: &SavedModel) -> bool {
     let is_slot = |other: &String| {
         let mut parts = other.split('.');
         parts.next() == Some("optimizer") && parts.nth(1) == Some(JOURNAL_TENSOR)
     };
     name == JOURNAL_TENSOR
-        && saved.tensors[name].shape.len() == 1
+        && saved.tensors[name].shape == JOURNAL_SHAPE
         && !saved.tensors.keys().any(is_slot)
 }
 
