@@ -1,6 +1,8 @@
 //! Applies the commands that reconcile a restored or rolled-back log with the work that was done
 //! after it; see ADR 42.
 
+use std::ops::RangeInclusive;
+
 use super::stored_text::{LOST_RECORDS, OTHER_SETTINGS, RESTORED, adopted, joined};
 use super::{CommandResult, Effect, Refusal};
 use crate::command::RecoveryCommand;
@@ -168,13 +170,33 @@ impl Job {
         is_adopted.then(|| adopted(latest.step.0))
     }
 
+    /// Returns the command that adopts checkpoints which the job [is behind](Self::is_behind).
+    #[must_use]
+    pub fn adoption_of(&self, mut found: FoundCheckpoints) -> RecoveryCommand {
+        found.settings.restore_arguments(self.spec.table());
+        // Each adoption advances the stamp of the current world. Its earlier records are still its
+        // own, and must not restart it.
+        if let Some(stamps) = self.stamps_of_current_world(&found)
+            && stamps.contains(&found.provenance.stamp_ms)
+        {
+            found.provenance.stamp_ms = *stamps.end();
+        }
+        RecoveryCommand::AdoptCheckpoints {
+            job: self.spec.name.clone(),
+            found: Box::new(found),
+        }
+    }
+
     fn is_written_by_current_world(&self, found: &FoundCheckpoints) -> bool {
-        let (Some(world), Some(newest)) = (self.ledger.last(), found.manifests.last()) else {
-            return false;
-        };
-        self.has_world()
-            && (world.history, world.generation) == (newest.history, newest.generation)
-            && self.stamp_ms_of(world.generation) == found.provenance.stamp_ms
+        let stamps = self.stamps_of_current_world(found);
+        stamps.is_some_and(|stamps| *stamps.end() == found.provenance.stamp_ms)
+    }
+
+    /// Returns the stamps that the current world has had, if `found` names its generation.
+    fn stamps_of_current_world(&self, found: &FoundCheckpoints) -> Option<RangeInclusive<u64>> {
+        let (world, newest) = self.ledger.last().zip(found.manifests.last())?;
+        let is_named = (world.history, world.generation) == (newest.history, newest.generation);
+        (self.has_world() && is_named).then(|| world.stamp_ms..=self.stamp_ms_of(world.generation))
     }
 
     /// Continues from checkpoints that the job [is behind](Self::is_behind), in their folder.

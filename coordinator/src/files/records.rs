@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_cluster::command::{Command, FoundCheckpoints, RecoveryCommand, Submission};
+use muster_cluster::command::{Command, FoundCheckpoints, Submission};
 use muster_cluster::copies::RecordName;
 use muster_cluster::ids::{JobName, WorkerName};
 use muster_cluster::job::{JobSpec, source};
@@ -148,22 +148,18 @@ impl Records {
         candidate: &Candidate,
         is_current: bool,
     ) -> Result<(), Status> {
-        let Some(mut found) = self.read(candidate, &job.owner).await? else {
+        let Some(found) = self.read(candidate, &job.owner).await? else {
             return Ok(());
         };
-        found.settings.restore_arguments(job.table());
         // The record of a rewound job starts in an earlier folder, which `decode` leaves out.
         if !is_current && RecordName::of(&found.manifests).as_ref() == Some(&candidate.name) {
             return Ok(());
         }
         let name = job.name.clone();
         let command = self.driver.read_linearizable(move |coordinator, _| {
-            let job = coordinator.job(&name);
-            let has_lost = job.is_some_and(|job| coordinator.replicated().has_lost(&job, &found));
-            has_lost.then(|| RecoveryCommand::AdoptCheckpoints {
-                job: name,
-                found: Box::new(found),
-            })
+            let job = coordinator.job(&name)?;
+            let has_lost = coordinator.replicated().has_lost(&job, &found);
+            has_lost.then(|| job.adoption_of(found))
         });
         if let Some(command) = command.await? {
             self.driver

@@ -84,12 +84,17 @@ impl Cluster {
     }
 
     fn adopt(&mut self, found: FoundCheckpoints) -> CommandResult {
-        let job = job("a");
-        let found = Box::new(found);
-        self.apply(Command::Recovery(RecoveryCommand::AdoptCheckpoints {
-            job,
-            found,
-        }))
+        self.apply(Command::Recovery(self.job().adoption_of(found)))
+    }
+
+    /// Returns a checkpoint of the job's current world, whose commit the log lacks.
+    fn lost_checkpoint(&self, step: u64) -> FoundCheckpoints {
+        let world = self.job().ledger.last().unwrap();
+        let mut lost = found(ALICE, FIRST, step);
+        lost.manifests[0].history = world.history;
+        lost.manifests[0].generation = world.generation;
+        lost.provenance.stamp_ms = world.stamp_ms;
+        lost
     }
 }
 
@@ -250,11 +255,7 @@ fn world_that_starts_from_a_checkpoint_adopted_during_the_previous_one_says_so()
     let mut cluster = Cluster::default();
     cluster.submit(ALICE, FIRST, None);
     super::start(&mut cluster.0, "a", false).unwrap();
-    let world = cluster.job().ledger[0].clone();
-    let mut lost = found(ALICE, FIRST, 900);
-    lost.manifests[0].history = world.history;
-    lost.manifests[0].generation = world.generation;
-    lost.provenance.stamp_ms = world.stamp_ms;
+    let lost = cluster.lost_checkpoint(900);
     assert_eq!(cluster.adopt(lost), Ok(Effect::Registered));
     for is_first_world in [true, false] {
         super::start(&mut cluster.0, "a", true).unwrap();
@@ -262,4 +263,20 @@ fn world_that_starts_from_a_checkpoint_adopted_during_the_previous_one_says_so()
         let is_reported = reason.contains("adopted the checkpoint of step 900");
         assert_eq!(is_reported, is_first_world, "{reason}");
     }
+}
+
+#[test]
+fn world_continues_through_several_adoptions_of_its_own_checkpoints() {
+    let mut cluster = Cluster::default();
+    cluster.submit(ALICE, FIRST, None);
+    super::start(&mut cluster.0, "a", false).unwrap();
+    for step in [700, 800, 900] {
+        let lost = cluster.lost_checkpoint(step);
+        assert_eq!(cluster.adopt(lost), Ok(Effect::Registered), "{step}");
+        assert_eq!(cluster.job().committed_step(), Step(step));
+    }
+    let mut of_other_world = cluster.lost_checkpoint(1_000);
+    of_other_world.provenance.stamp_ms += 60_000;
+    let adopted = cluster.adopt(of_other_world);
+    assert_eq!(adopted, Ok(Effect::Suspended { job: job("a") }));
 }

@@ -120,20 +120,15 @@ pub(crate) fn from_reports(leader: &mut LeaderState, replicated: &Replicated) ->
 
 /// Returns the command that a world needs before any other, because it is based on lost records.
 fn recovery_command(job: &Job, tracker: &WorldTracker) -> Option<Command> {
-    let name = job.spec.name.clone();
     let is_missing = |found: &&FoundCheckpoints| {
         (found.manifests.last()).is_some_and(|newest| newest.step > job.committed_step())
             // After a rewind, the newer checkpoints may be of earlier steps.
             || job.is_behind(found)
     };
     let command = match tracker.lost_checkpoints.as_deref().filter(is_missing) {
-        Some(found) => {
-            let mut found = Box::new(found.clone());
-            found.settings.restore_arguments(job.spec.table());
-            RecoveryCommand::AdoptCheckpoints { job: name, found }
-        }
+        Some(found) => job.adoption_of(found.clone()),
         None if tracker.is_outdated => RecoveryCommand::Restart {
-            job: name,
+            job: job.spec.name.clone(),
             generation: job.generation,
         },
         None => return None,
