@@ -1,7 +1,6 @@
 """The Python environments in tests/environments: ``NAME.in`` lists the packages, and ``NAME.txt`` pins them."""
 
 import shutil
-import sys
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
@@ -70,19 +69,7 @@ class Environment:
                     self._base_python(),
                     folder,
                 )
-                options = ["--quiet", "--no-deps"]
-                if sys.dont_write_bytecode:
-                    # Each of the tests' many interpreters would otherwise compile all that it imports.
-                    options.append("--compile-bytecode")
-                run(
-                    tools.uv(),
-                    "pip",
-                    "install",
-                    *options,
-                    "--python",
-                    python,
-                    *requirements,
-                )
+                run(tools.uv(), "pip", "install", "--quiet", "--no-deps", "--python", python, *requirements)
                 for torch in folder.glob("lib/python*/site-packages/torch"):
                     cuda_stubs.build(torch / "lib")
                 # This optional extension is built for CUDA.
