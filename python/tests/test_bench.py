@@ -68,6 +68,7 @@ class BenchTest(LauncherTest):
         text = self.bench("--compare-determinism", LOOP)
         self.assertRegex(text, r"(?s)algorithms off.*compute.*algorithms on.*compute.*\d times as long")
 
+    @pytest.mark.full
     def test_incomplete_run_is_explained(self):
         # The package then behaves like one that does not know this field of the plan.
         rename = """printf %s "$MUSTER_PROGRAM_PLAN" | sed 's/"bench":/"unknown":/'"""

@@ -11,6 +11,7 @@ from collections import Counter
 from unittest import mock
 
 import muster
+import pytest
 import torch
 import torch.nn.functional as F
 from loops import PlainStep, captured_warnings
@@ -182,11 +183,19 @@ class DifferentialTest(unittest.TestCase):
         self.assertLessEqual(float((found - expected).norm()), 1e-4 * float((expected - initial).norm()))
         return "agreed"
 
-    def test_generated_loops_agree_with_plain_pytorch_or_are_reported(self):
+    def count_outcomes(self, seeds):
         outcomes = Counter()
-        for seed in range(*map(int, os.environ.get("SEEDS", "0:200").split(":"))):
+        for seed in seeds:
             with self.subTest(seed=seed):
                 outcomes[self.check(Loop(seed))] += 1
+        return outcomes
+
+    def test_first_generated_loops_agree_with_plain_pytorch_or_are_reported(self):
+        self.assertGreater(self.count_outcomes(range(30))["agreed"], 15)
+
+    @pytest.mark.full
+    def test_generated_loops_agree_with_plain_pytorch_or_are_reported(self):
+        outcomes = self.count_outcomes(range(*map(int, os.environ.get("SEEDS", "0:200").split(":"))))
         if "SEEDS" in os.environ:
             print(dict(outcomes))
         else:

@@ -70,6 +70,7 @@ class LikeDdpTest(ComparisonCase):
 class SparseModelsTest(ComparisonCase):
     script = sparse_models
 
+    @pytest.mark.full
     def test_one_rank_gives_the_bits_of_the_plain_loop_and_undoes_a_killed_update(self):
         expected = self.train_with_pytorch(num_ranks=1)
         found = self.train_with_muster(1, KILL_UPDATE_AT="5")

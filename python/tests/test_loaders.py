@@ -6,6 +6,7 @@ import unittest
 from dataclasses import dataclass
 
 import muster
+import pytest
 import torch
 import torch.nn.functional as F
 from loops import DATA, INPUTS, LABELS, captured_warnings, classify, start, two_layers
@@ -116,6 +117,7 @@ class LoaderTest(unittest.TestCase):
         ]:
             self.assertEqual(len(train(DataLoader(range(16), 6), **options)[1]), num_steps, options)
 
+    @pytest.mark.full
     def test_restarts_and_workers_change_nothing(self):
         class ByEpoch(Sampler):
             def __init__(self):

@@ -13,6 +13,7 @@ from unittest import mock
 
 import muster
 import numpy as np
+import pytest
 import torch
 from launcher import LauncherTest, final_hashes
 from muster._state.variables import SavedVariables
@@ -424,6 +425,7 @@ class JobTest(LauncherTest):
                 self.assertNotIn("started over", launcher.read())
         self.assertIsNotNone(final_hashes(reference.folder))
 
+    @pytest.mark.full
     def test_large_best_state_stops_the_job_until_it_is_allowed(self):
         folder = self.folder(main=_SCRIPT)
         launcher = self.train(folder, code=1, padding=100_000, FAULT="program")

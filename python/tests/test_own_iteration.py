@@ -146,6 +146,7 @@ class OwnIterationTest(unittest.TestCase):
                         optimizer.step()
                     self.assertAlmostEqual(run.evaluation["input"], float(expected), places=5)
 
+    @pytest.mark.full
     def test_random_batches_depend_neither_on_restarts_nor_on_the_loop(self):
         def erasing(**options):
             loader = own.Prefetching(DataLoader(Augmented(), 3, shuffle=True, **options))
@@ -186,6 +187,7 @@ class OwnIterationTest(unittest.TestCase):
 
         self.assertEqual(weights(every=5), weights(every=100))
 
+    @pytest.mark.full
     def test_loader_that_passes_on_its_batches_is_divided_like_a_plain_one(self):
         expected = run_program(lambda: train(DataLoader(Augmented(), 3, shuffle=True), epochs=2))
         for create in own.Threaded, lambda *args, **options: own.Wrapper(DataLoader(*args, **options)):
@@ -237,6 +239,7 @@ class OwnIterationTest(unittest.TestCase):
         self.assertEqual(train(own.Scaling(rows(), 4), count=5)[1], steps[:5])
         self.assertEqual(train(own.Scaling(rows(), 4), epochs=2, batches_per_epoch=3)[1], steps[:3] + steps[4:7])
 
+    @pytest.mark.full
     def test_job_that_had_bypassed_the_iteration_keeps_its_position(self):
         def generated():
             return own.Scaling(rows(), 3, shuffle=True, generator=torch.Generator().manual_seed(3))
@@ -375,6 +378,7 @@ class RanksTest(LauncherTest):
     def test_killed_ranks_with_worker_processes_change_nothing(self):
         self.assertEqual(self.result(2, num_workers=1, kills=[3, 8, 19]), self.result(1, num_workers=1))
 
+    @pytest.mark.full
     def test_check_compares_all_its_batches_with_the_loaders_own(self):
         folder = self.folder(main=CHECKED_PROGRAM)
         variables = {**os.environ, "MUSTER_STATE": str(folder / "state")}

@@ -91,6 +91,7 @@ class RanksTest(unittest.TestCase):
         self.assertEqual(len(list(self.folder.glob("killed-*"))), 2)
         self.assertEqual((outcome.steps(), outcome.end()), (list(range(1, 13)), single_process()[0]))
 
+    @pytest.mark.full
     def test_checkpoints_written_in_place_equal_those_written_from_a_copy(self):
         files = []
         for setting in ("always", "never"):

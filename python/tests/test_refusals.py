@@ -38,6 +38,7 @@ class RefusalTest(EverydayCase):
         self.write(inner='run.log(**{"é" * 128: 1.0})')
         self.assertIn("ValueError: run.log got a name of more than 255 bytes", self.start(code=1))
 
+    @pytest.mark.full
     def test_scheduler_that_steps_late(self):
         self.write(
             before_loop="late = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)",

@@ -3,6 +3,7 @@
 import json
 import subprocess
 
+import pytest
 from launcher import LONG_DETECT
 from released_case import FOURTH_RELEASE, MUSTER, RECORDINGS, TOLERANCE, UNPACKED, Json, ReleasedTest, json_lines
 
@@ -23,14 +24,17 @@ class SecondReleaseTest(ReleasedTest):
         self.assertAlmostEqual(end["metrics"]["accuracy"], case["metrics"]["accuracy"], delta=0.03)
 
 
+@pytest.mark.full
 class ThirdReleaseTest(SecondReleaseTest):
     recording = RECORDINGS / "97a48961"
 
 
+@pytest.mark.full
 class FourthReleaseTest(SecondReleaseTest):
     recording = FOURTH_RELEASE
 
 
+@pytest.mark.full
 class FifthReleaseTest(SecondReleaseTest):
     recording = RECORDINGS / "0.5.0"
 
@@ -64,6 +68,7 @@ class EditedProgramTest(ProgramTest):
         events = self.read_events("interrupted")
         self.assert_replays("interrupted", "interrupted", events, recorded["edited_after"], "--saved-code")
 
+    @pytest.mark.full
     def test_finished_program_gets_its_weights_and_replays_the_code_after_the_edit(self) -> None:
         recorded = self.open_job("programs", "finished")
         end = self.assert_resumes("finished", recorded)
@@ -81,6 +86,7 @@ class SubmittedProgramTest(ProgramTest):
         self.addCleanup(daemon.terminate)
         return daemon
 
+    @pytest.mark.full
     def test_finished_command_replays_and_is_submitted_again_as_the_same_job(self) -> None:
         recorded = self.open_job("cluster", "train")
         self.environment |= {"MUSTER_COORDINATOR": ADDRESS, "MUSTER_WORK": str(UNPACKED / "work")}

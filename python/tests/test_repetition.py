@@ -24,6 +24,7 @@ class LocalTest(RepetitionCase):
         self.assertEqual(self.start("--json").splitlines(), [first])
         self.assertEqual(self.files(), before)
 
+    @pytest.mark.full
     def test_changed_input_of_a_finished_job_is_named_once_and_refused(self):
         self.start(PENALTY="1.25e-1")
         before = self.files()
@@ -124,11 +125,13 @@ class LocalTest(RepetitionCase):
         self.start()
         self.assertRegex(self.start(PENALTY="0.5", code=2), "not recorded.*another gradient.*--fresh")
 
+    @pytest.mark.full
     def test_program_with_random_gradients_counts_as_unchanged(self):
         self.edit("train.py", "loss.backward()", "(loss * int.from_bytes(os.urandom(2), 'big') / 1e5).backward()")
         self.start()
         self.assertRegex(self.start(), "(?s)differ in every run.*already complete")
 
+    @pytest.mark.full
     def test_configuration_that_is_written_back_and_an_array_index_are_inputs(self):
         self.edit(
             "train.py", "penalty =", "json.dump(config, open('sft.json', 'w')), os.getenv('LSB_JOBINDEX')\npenalty ="
@@ -150,6 +153,7 @@ class LocalTest(RepetitionCase):
             self.assertEqual(self.files(), before)
         self.assertIn("the initial value of curve (--rerun)", self.start("--rerun"))
 
+    @pytest.mark.full
     def test_replaced_output_is_written_again_and_a_deleted_one_of_the_loop_is_named(self):
         self.edit("train.py", "# end of the step", "torch.save(run.step, 'last.pt')")
         self.start()
@@ -161,6 +165,7 @@ class LocalTest(RepetitionCase):
         (self.directory / "last.pt").unlink()
         self.assertRegex(self.start(code=2), "last.pt is missing, which only its training loop writes")
 
+    @pytest.mark.full
     def test_refused_resume_changes_no_file(self):
         set_up = (
             "import shutil; shutil.rmtree('out', True); os.mkdir('out'); open('out/id', 'w').write(str(os.getpid()))"
@@ -182,6 +187,7 @@ class LocalTest(RepetitionCase):
         (self.directory / "taken").unlink()
         self.assertIn("resuming from step 2", self.start())
 
+    @pytest.mark.full
     def test_fork_keeps_a_copy_of_each_result_of_its_parent(self):
         self.start()
         parent = self.files()["model.safetensors"][0]
@@ -204,6 +210,7 @@ class LocalTest(RepetitionCase):
         self.assertRegex(self.start(code=1), "best.pt, which is still as the code before the loop wrote it")
         self.assertEqual(self.files(), before)
 
+    @pytest.mark.full
     def test_restart_in_the_second_phase_keeps_the_files_of_the_first(self):
         saves = "torch.save(model.weight.tolist(), 'first.pt'); run.export('first.safetensors')"
         first = "for step in first:\n for a, b in step: error(model(a) - b).backward()\n optimizer.step()"
@@ -240,6 +247,7 @@ class LocalTest(RepetitionCase):
         self.assertIn("in use by another command", output)
         self.assertNotIn("top of the script", output)
 
+    @pytest.mark.full
     def test_shell_around_the_program_is_an_input(self):
         (self.directory / "run.sh").write_text(f"{warm_python()} train.py $EPOCHS")
         command = "run", "--detect-ms=20000", "--shards=2", "--", "sh", "run.sh"

@@ -58,6 +58,7 @@ class LocalTest(BothPlaces, LocalCase):
         self.finish("train", "rewind", "train", "--to=6", "--from-start", "--allow-changes")
         self.assertEqual(self.revisions(), [(1, 4), (5, 6), (7, 8)])
 
+    @pytest.mark.full
     def test_program_of_unknown_length_is_refused_only_if_no_step_is_left(self):
         stream = "muster.Stream(lambda shard, count: (data[i : i + 4] for i in range(4 * shard, 32, 4 * count)))"
         self.edit("run.steps(data, batch_size=8", f"run.steps({stream}")
@@ -87,5 +88,6 @@ class LocalTest(BothPlaces, LocalCase):
         self.assertEqual(contents(self.root / "shared"), before)
 
 
+@pytest.mark.full
 class ClusterTest(BothPlaces, ClusterCase):
     pass

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import muster
+import pytest
 import torch
 from launcher import MUSTER
 from torch import nn
@@ -54,6 +55,7 @@ class RankTest(unittest.TestCase):
             self.assertFalse(kill, f"no process was killed:\n{output}")
             return output
 
+    @pytest.mark.full
     def test_killed_program_resumes_and_matches_a_single_process(self) -> None:
         with ThreadPoolExecutor() as pool:
             killed_run = pool.submit(self.run_job, "--shards", "4", kill=True)

@@ -1,5 +1,6 @@
 """Tests that a job starts with a secret argument, and notices a change of it, but stores it only privately."""
 
+import pytest
 from everyday_case import EverydayCase
 from warm_python import warm_python
 
@@ -19,6 +20,7 @@ class SecretArgumentTest(EverydayCase):
         self.assertEqual([path for path in files if b"planted" in path.read_bytes()], [])
         self.assertNotIn("planted", "".join(texts))
 
+    @pytest.mark.full
     def test_job_that_has_only_its_checkpoints_knows_whether_the_argument_has_changed(self):
         self.start(self.folder_option, arguments=[TOKEN])
         outputs = []

@@ -28,6 +28,7 @@ class SeedTest(EverydayCase):
         options = {"cwd": self.directory, "env": self.environment | variables, "text": True}
         return subprocess.check_output(command, stderr=subprocess.STDOUT, **options)
 
+    @pytest.mark.full
     def test_job_follows_the_scripts_seed_and_keeps_it(self):
         self.write(setup='torch.manual_seed(int(os.environ["SEED"]))')
         self.run_alone(SEED="1", EPOCHS="2")

@@ -48,6 +48,7 @@ class LocalRunTest(ShardsCase):
         killed, alone = self.take("weights")
         self.assertEqual(killed, alone)
 
+    @pytest.mark.full
     def test_job_that_failed_before_its_first_step_follows_the_next_command(self):
         for flags, expected in [(["--nproc=2"], 2), (["--shards=4"], 4)]:
             self.write(before_loop=FAIL_ONCE)
@@ -56,6 +57,7 @@ class LocalRunTest(ShardsCase):
             self.assertEqual(self.shards(), expected)
             self.take("failed")
 
+    @pytest.mark.full
     def test_program_that_looks_like_a_script_has_the_same_default(self):
         self.write(setup=MENTIONS_RANK)
         self.assertIn("starting it again", self.start("--nproc=1:2"))
@@ -80,6 +82,7 @@ class SubmittedJobTest(ShardsCase):
         self.muster("wait", "train")
         return output
 
+    @pytest.mark.full
     def test_program_that_looks_like_a_script_keeps_one_shard_per_rank(self):
         self.write(setup=MENTIONS_RANK)
         self.submit("--nproc=2")

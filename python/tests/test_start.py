@@ -37,6 +37,7 @@ class StartTest(EverydayCase):
         self.assertIn("exited without training", self.start("--nproc=2"))
         self.assertEqual(len(self.take("starts")), 2)
 
+    @pytest.mark.full
     def test_submitted_command_starts_once_and_resumes_under_its_name(self):
         self.create_cluster(self.environment).up("--workers=2")
         self.write(options="shards=2", setup="torch.manual_seed(3)")

@@ -10,6 +10,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import pytest
 import torch
 from launcher import MUSTER
 from test_export import read
@@ -64,6 +65,7 @@ class StateRanksTest(unittest.TestCase):
             for name in ("run.safetensors", "checkpoint.safetensors"):
                 torch.testing.assert_close(read(self.folder / name), weights, rtol=0, atol=0)
 
+    @pytest.mark.full
     def test_fine_tuning_without_master_weights_survives_kills(self):
         results = []
         for ranks, faults in (("1", ""), ("2", "evaluation:3 update:4 shard:6")):
@@ -73,6 +75,7 @@ class StateRanksTest(unittest.TestCase):
         self.assertEqual(results[0], results[1])
         self.assertNotEqual(results[0], self.in_process("fine_tune"))
 
+    @pytest.mark.full
     def test_k_means_resumes_after_a_value_that_cannot_be_saved(self):
         expected = self.in_process("k_means")
         for ranks in RANKS:

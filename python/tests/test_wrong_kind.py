@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from everyday_case import EverydayCase
 from warm_python import warm_python
 
@@ -33,6 +34,7 @@ class SubmittedJobTest(EverydayCase):
         self.muster("wait", reply["job"], code=code)
         return reply["job"], reply["status"]
 
+    @pytest.mark.full
     def test_run_that_looks_like_a_script_has_the_same_result_and_resumes_in_one_start(self):
         self.write(setup=f"{MENTIONS_RANK}; torch.manual_seed(3)", options="shards=4")
         self.assertEqual(self.submit(), ("train", "queued"))

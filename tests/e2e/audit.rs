@@ -90,6 +90,7 @@ fn assert_excluded(outcome: &TrainOutcome, num_workers: u32, label: &str) {
 }
 
 #[test]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn audits_do_not_change_results_or_flag_healthy_ranks_despite_kills() {
     for (num_workers, interval) in [(1, 1), (2, 1), (3, 7)] {
         let sandbox = Sandbox::new(BINARY);

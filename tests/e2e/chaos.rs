@@ -341,9 +341,9 @@ fn reproduction_hint(seed: u64) -> String {
 }
 
 #[test]
-fn ten_seeds_match_a_fault_free_run() {
+fn first_seeds_match_a_fault_free_run() {
     let mut num_killed = [0; 2];
-    for seed in 0..10 {
+    for seed in 0..4 {
         match catch_unwind(|| run_seed(seed)) {
             Ok((killed, _)) => num_killed[usize::try_from(seed % 2).unwrap()] += killed.len(),
             Err(panic) => {

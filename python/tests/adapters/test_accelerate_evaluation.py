@@ -72,6 +72,7 @@ class EvaluationTest(AccelerateTest):
                 actual = self.compare(STEERED, shardable, ranks=3, options=options, kills=kills)
                 self.assertEqual(batches_per_process(actual, 4), [4, 4, 5])
 
+    @pytest.mark.full
     def test_main_process_evaluates_other_weights_on_its_own(self):
         alone = "if accelerator.is_main_process: average.swap(); record('averaged', evaluate()); average.swap()"
         # The other rank is meanwhile at a barrier, in another evaluation, and past its update.

@@ -54,6 +54,7 @@ class StockTest(AdaptTest):
         torch.testing.assert_close(actual, expected, atol=TOLERANCE, rtol=TOLERANCE)
         self.assertNotRegex(self.output, f"warning:|{HINT}")
 
+    @pytest.mark.full
     def test_subclass_matches_two_processes(self):
         self.assert_matches_stock()
 
@@ -168,6 +169,7 @@ class ErrorTest(AdaptTest):
         code = "import sys; sys.modules['muster'] = None; import transformers"
         self.assert_command_fails("needs Muster's Python package", sys.executable, "-c", code)
 
+    @pytest.mark.full
     def test_accelerate_loop_fails_at_its_first_update(self):
         code = (
             "import accelerate, torch, transformers; model = torch.nn.Linear(1, 1)\n"

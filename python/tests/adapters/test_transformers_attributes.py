@@ -17,6 +17,7 @@ class AttributesTest(TransformersTest):
     def test_ranks_share_output_dir_and_report_the_note_of_the_first(self):
         self.assertEqual(self.reported_attributes(ranks=2, kill_steps=[9]), {"Curriculum.notes", "Curriculum.seconds"})
 
+    @pytest.mark.full
     def test_adalora_and_a_trainers_own_counter_survive_a_kill(self):
         script = SCRIPT.with_name("adalora_script.py")
         (expected,) = re.findall("RESULT .*", RUNNER.run(self.folder(), [script]).output)

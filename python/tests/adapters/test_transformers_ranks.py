@@ -65,6 +65,7 @@ class RanksTest(TransformersTest):
                 self.assert_identical(actual, expected)
         self.assert_fails("set save_only_model=True", ranks=2, options=[*options, "--shard-optimizer"])
 
+    @pytest.mark.full
     def test_script_is_relaunched_and_only_one_rank_writes(self):
         settings = {"callbacks": ["Events", "Tracker"], "args": {"report_to": "tensorboard"}}
         expected = self.train(**settings)
@@ -93,6 +94,7 @@ class RanksTest(TransformersTest):
         losses = [event["metrics"]["loss"] for event in events if event["event"] == "evaluated" and event["metrics"]]
         self.assertEqual(losses, [entry["eval_loss"] for entry in actual.history if "eval_loss" in entry])
 
+    @pytest.mark.full
     def test_validation_batches_are_divided_among_the_ranks(self):
         actual = self.train(ranks=2, options=["--shards", "2"], variations=["counts batches"], args={"max_steps": 4})
         # There are five batches, and each rank measures the outputs of one before training.

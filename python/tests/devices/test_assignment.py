@@ -96,6 +96,7 @@ class NodeTest(GpuCase):
         self.cluster.run("submit", "--nodes=1", "--", sys.executable, "main.py")
         return self.cluster.run("logs", "main", "--until-end", code=None, stderr=subprocess.STDOUT)
 
+    @pytest.mark.full
     def test_program_selects_by_number_or_by_position(self):
         source = """
             seen = [os.environ["CUDA_VISIBLE_DEVICES"]]
@@ -106,6 +107,7 @@ class NodeTest(GpuCase):
         """
         self.assertIn("seen 5,6 5,6 6,5 6 used 1.0 6", self.submit(source))
 
+    @pytest.mark.full
     def test_gpu_of_another_job_is_refused(self):
         log = self.submit("os.putenv('CUDA_VISIBLE_DEVICES', '0,1'); torch.ones(1, device='cuda')")
         self.assertRegex(log, "includes GPU-.*01, which is not assigned to this job")

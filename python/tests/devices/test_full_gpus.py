@@ -120,6 +120,7 @@ class SurvivorTest(GpuCase):
         self.assertEqual(lines(killed, "result"), lines(undisturbed, "result"))
         self.assertEqual(len(lines(killed, "result")), 1)
 
+    @pytest.mark.full
     def test_survivors_sum_the_missing_shard_in_host_memory(self):
         self.check(3, "--shards=3")
 

@@ -34,6 +34,7 @@ class MemoryTest(DeviceCase):
         accumulating = bytes_per_parameter(in_groups("--no-shadows"), micro_batches=3, **model)
         self.assertLess(accumulating, bytes_per_parameter(STOCK, micro_batches=3, **model) + 4)
 
+    @pytest.mark.full
     def test_group_on_a_device_needs_the_memory_of_fsdp(self):
         self.check(device="cuda")
 
@@ -42,6 +43,7 @@ class MemoryTest(DeviceCase):
         # Muster has a table of 2 MB in host memory, which is as much as a gradient of the default model.
         self.check(device="cpu", width=2048)
 
+    @pytest.mark.full
     def test_two_groups_on_full_gpus_need_the_memory_of_fsdp(self):
         # With room for another gradient, the third step would overlap.
         two_groups = bytes_per_parameter(in_groups(shards=8), steps=3, ranks=4, micro_batches=2, is_gpu_full=True)
@@ -60,6 +62,7 @@ class MemoryTest(DeviceCase):
     def test_kill_in_a_reduction_that_overlaps_with_the_backward_pass(self):
         self.check_kill_in_reduction(step=3)
 
+    @pytest.mark.full
     def test_empty_shards_give_the_same_gradients_on_two_groups(self):
         outcomes = [train(in_groups("--json", shards=4), ranks=ranks, layers=2) for ranks in (2, 4)]
         one, two = ([event["grad_digest"] for event in outcome.events("step")] for outcome in outcomes)
@@ -92,15 +95,18 @@ class ShadowTest(DeviceCase):
     def test_kill_during_a_copy_repeats_only_the_last_update(self):
         self.check_kills(ranks=2)
 
+    @pytest.mark.full
     def test_kill_during_a_copy_between_machines_repeats_only_the_last_update(self):
         self.check_kills(ranks=[1, 1])
 
+    @pytest.mark.full
     def test_update_that_needs_its_inner_loop_survives_a_kill_during_a_copy(self):
         outcome = train(in_groups(), holds_copies=True, uses_last_batch=True, problems={2: "kill program"}, **SMALL)
         self.assertIn("so the whole step is computed again", outcome.output)
         self.assertEqual(steps_of(outcome, "forward"), [0, 1, 2, 1, 2, 3, 4, 5])
         self.assert_undisturbed(outcome)
 
+    @pytest.mark.full
     def test_state_that_changes_during_its_copy_is_never_restored(self):
         outcome = train(in_groups(), holds_copies=True, changes_moments_early=True, **SMALL)
         self.assertIn("from now on pauses to copy its state", outcome.output)

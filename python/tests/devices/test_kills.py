@@ -58,6 +58,7 @@ class KillTest(DeviceCase):
         self.assert_result(outcome)
         self.assert_no_step_lost(outcome)
 
+    @pytest.mark.full
     def test_kills_in_a_sharded_update_cost_no_step(self):
         kills = [kill("before gather", 3), kill("between optimizers", 8, only_first=True)]
         outcome = self.train("3:3", SHARDED + OPTIONS, kills)

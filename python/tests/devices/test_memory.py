@@ -7,6 +7,7 @@ from functools import partial
 from unittest import mock
 
 import muster
+import pytest
 import torch
 from muster._reduction import offloading
 from muster._state import protection
@@ -81,6 +82,7 @@ class MemoryTest(unittest.TestCase):
         with without_master_weights(allowed=["micro-batch-clipping"]):
             self.test_half_precision_gradients_equal_those_of_the_host_copy()
 
+    @pytest.mark.full
     @mock.patch.dict(os.environ, MUSTER_ALLOW="micro-batch-clipping")
     def test_half_precision_gradients_equal_those_of_the_host_copy(self):
         for layout, change in itertools.product(

@@ -24,6 +24,7 @@ class OverlapTest(DeviceCase):
     def test_accumulation_on_the_device(self):
         self.check(DEVICE, "early_buckets", micro_batch_size=4)
 
+    @pytest.mark.full
     def test_first_of_two_sums_is_sent_ahead(self):
         # The ranks hold the sums of shards 0 to 1 and 2, and of shards 3 and 4 to 5.
         self.check(DEVICE, "buckets_ahead")
@@ -84,6 +85,7 @@ class GroupOverlapTest(DeviceCase):
         self.assertEqual(len(lines(one, "result")), 1)
         return two
 
+    @pytest.mark.full
     def test_groups_overlap_and_repeat_after_a_late_change(self):
         outcome = self.check(shards=4, micro_batches=8, changes_gradient_in=4, device="cpu")
         # The first two steps show whether the memory suffices.

@@ -17,6 +17,7 @@ class ScaleTest(unittest.TestCase):
         self.assertLessEqual(counts["num_launches"], 6000)
         self.assertEqual((counts["num_empty_transfers"], counts["num_peers"]), (0, num_peers))
 
+    @pytest.mark.full
     def test_one_of_1024_ranks_connects_only_to_its_machine_and_its_rail(self):
         self.check(count(1024), num_peers=7 + 127)
 

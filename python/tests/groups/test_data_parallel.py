@@ -146,6 +146,7 @@ class DataParallelTest(GroupTest):
                 resumed, _ = self.train(features, folder=folder, size=2)
                 assert_close(resumed, self.train(features, size=2)[0], rtol=0, atol=0)
 
+    @pytest.mark.full
     def test_own_state_keeps_its_bits_through_a_kill(self):
         killed, _ = self.train("object", size=2, kills=[("forward", 3)])
         assert_close(killed, self.train("object", size=2)[0], rtol=0, atol=0)

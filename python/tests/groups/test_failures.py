@@ -26,6 +26,7 @@ class FailureTest(ShardedCase):
         self.assertNotIn("falling back", output)
         self.assert_undisturbed_result(folder)
 
+    @pytest.mark.full
     def test_exception_saves_a_checkpoint_and_fails_the_job(self):
         faults = Faults(folder := self.folder())
         faults.arm("raise error", "backward", position=1, step=3)

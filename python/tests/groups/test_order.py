@@ -50,6 +50,7 @@ class OrderTest(GroupTest):
         self.assertIsNotNone(final_hashes(folder), output)
         self.assertEqual(final_hashes(folder), final_hashes(undisturbed))
 
+    @pytest.mark.full
     def test_lone_group_continues_and_reports_the_step_once(self):
         folder = self.prepare("other-after-failure", kill_at=3)
         faults = Faults(folder)

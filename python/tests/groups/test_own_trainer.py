@@ -43,6 +43,7 @@ def lone_group(tmp_path_factory):
     return train(folder, ranks=1, options=GROUPS_OF_ONE)[0], folder / "checkpoint.pt"
 
 
+@pytest.mark.full
 def test_groups_compute_what_one_process_does_and_keep_their_bits_through_kills(tmp_path, reference, lone_group):
     kills = [kill("count", 1), kill("forward", 3), kill("save", 4)]
     result, output = train(tmp_path, ranks=2, options=GROUPS_OF_ONE, kills=kills)

@@ -62,9 +62,9 @@ class TrainerCase(GroupTest):
         self.assert_same(actual, expected, tolerance=2e-6)
         return actual, expected
 
-    def assert_kills_change_nothing(self, kills):
+    def assert_kills_change_nothing(self, kills, group_counts=(1, 2)):
         expected = self.train(dropout=0.1)
-        for groups in (1, 2):
+        for groups in group_counts:
             with self.subTest(groups=groups):
                 actual = self.train(dropout=0.1, groups=groups, kills=kills)
                 self.assert_same(actual, expected, tolerance=0)
@@ -121,7 +121,11 @@ class TransformersTest(TrainerCase):
         torch.testing.assert_close(*weights, rtol=2e-6, atol=2e-6)
 
     def test_kills_change_nothing(self):
-        self.assert_kills_change_nothing([("save", 2, 0), ("forward", 4, 1)])
+        self.assert_kills_change_nothing([("save", 2, 0), ("forward", 4, 1)], group_counts=[1])
+
+    @pytest.mark.full
+    def test_kills_change_nothing_with_two_groups(self):
+        self.assert_kills_change_nothing([("save", 2, 0), ("forward", 4, 1)], group_counts=[2])
 
     @pytest.mark.full
     def test_unsupported_options_are_refused(self):

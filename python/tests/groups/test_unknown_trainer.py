@@ -53,6 +53,7 @@ class UnknownTrainerTest(GroupTest):
         self.assertNotIn("Traceback", output)
         self.assertEqual(len(list(folder.glob("update-*"))), num_updates)
 
+    @pytest.mark.full
     def test_sharded_loop_is_refused_although_a_run_could_follow(self):
         self.assert_refused(f"import muster; {SHARDED}")
 

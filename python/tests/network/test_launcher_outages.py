@@ -109,6 +109,7 @@ class OutageTest(PacedJobTest):
         site.hosts[1].disconnect()
         self.complete(site)
 
+    @pytest.mark.full
     def test_restarted_first_node_continues_from_the_state_of_the_other(self):
         site = self.train("--state=shared")
         first, second = site.hosts

@@ -180,6 +180,7 @@ class OneHostTest(LauncherCase):
 
 
 class TwoHostsTest(LauncherCase):
+    @pytest.mark.full
     def test_submitted_torchrun(self):
         site = self.site(2, **SOURCES)
         first = site.hosts[0]

@@ -133,6 +133,7 @@ class HostNameTest(SiteTest):
         command = MUSTER, "run", *nodes, "--detect-ms=20000", *options, "--", sys.executable, "main.py"
         host.start(*mount, *command, GLOO_SOCKET_IFNAME=interface)
 
+    @pytest.mark.full
     def test_group_trains_where_host_names_resolve_to_loopback(self):
         site = self.site(2, main=GROUP)
         for host in site.hosts:

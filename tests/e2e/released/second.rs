@@ -2,6 +2,7 @@
 //! cluster. `python/tests/test_released.py` resumes their PyTorch programs.
 
 use std::fs;
+use std::time::Duration;
 
 use muster_tests::Sandbox;
 use serde_json::Value;
@@ -15,26 +16,34 @@ use crate::up::LocalCluster;
 
 const SECOND_RELEASE: &str = "3d7cfbf";
 
-/// Defines a test of each release for each of the given functions.
+/// The time for the thousands of steps that the older recordings have left, on a busy machine.
+const RESUME_TIMEOUT: Duration = Duration::from_mins(8);
+
+/// Defines a test of each release for each of the given functions. An attribute applies to the
+/// releases before 0.6.0.
 macro_rules! test_each_release {
-    ($($test:ident),+) => {$(
+    ($($(#[$older:meta])? $test:ident),+) => {$(
         mod $test {
             #[test]
+            $(#[$older])?
             fn release_2() {
                 super::$test(super::SECOND_RELEASE);
             }
 
             #[test]
+            $(#[$older])?
             fn release_3() {
                 super::$test(crate::released::THIRD_RELEASE);
             }
 
             #[test]
+            $(#[$older])?
             fn release_4() {
                 super::$test(crate::released::FOURTH_RELEASE);
             }
 
             #[test]
+            $(#[$older])?
             fn release_5() {
                 super::$test(crate::released::FIFTH_RELEASE);
             }
@@ -53,6 +62,7 @@ macro_rules! test_each_release {
 }
 
 test_each_release!(
+    #[ignore = "trains thousands of steps, so it runs in the full tier"]
     interrupted_runs_resume_without_repeating_a_step,
     replaying_the_log_reproduces_the_ledger_hash,
     stored_and_exported_models_give_the_recorded_predictions,
@@ -79,7 +89,7 @@ fn interrupted_runs_resume_without_repeating_a_step(release: &str) {
         let outcome = options
             .fold(train, |train, option| train.arg(&option))
             .start()
-            .finish();
+            .finish_within(RESUME_TIMEOUT);
         outcome.assert_completed(&sandbox, arguments[1]);
         let [from, to] = ["from", "to"].map(|key| case[key].as_u64().unwrap());
         assert_eq!(outcome.steps(), (from + 1..=to).collect::<Vec<_>>());

@@ -150,6 +150,7 @@ fn trainer_survives_the_replacement_of_every_worker_with_a_bucket() {
 }
 
 #[test]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn model_survives_the_replacement_of_every_worker_without_a_bucket() {
     let test = "model_survives_the_replacement_of_every_worker_without_a_bucket";
     if let Some(network) = Network::enter(test) {

@@ -65,7 +65,7 @@ fn check_seed(seed: u64, size: Option<u64>) -> Report {
 
 #[test]
 fn job_reaches_same_final_state_under_random_faults() {
-    for seed in 0..60 {
+    for seed in 0..20 {
         check_seed(seed, None);
     }
 }

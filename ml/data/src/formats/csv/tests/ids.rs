@@ -136,6 +136,7 @@ fn version_5_keeps_its_settings_and_names_its_limit() {
 }
 
 #[test]
+#[ignore = "takes over 10 s on a slow machine, so it runs in the full tier"]
 fn too_many_ids_are_rejected_at_the_row_that_exceeds_the_limit() {
     let rows = (0..MAX_IDS + 5).map(|row| format!("{},{}\n", 7 * row, row % 2));
     let text = format!("item,label\n{}", rows.collect::<String>());
