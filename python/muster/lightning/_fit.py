@@ -274,7 +274,9 @@ class Fit:
         self._sync_first_rank_role()
         # Rank 0 has taken part in this step, so it has written the previous step's files.
         self._checkpoints.discard_completed(requested)
-        if self._training.update(step) and self._validation:
+        needs_validation = self._training.update(step)
+        self._outputs.flush()
+        if needs_validation and self._validation:
             self._validation.begin()
             self._run.request_evaluation()
         else:

@@ -81,6 +81,14 @@ class Outputs:
             if is_validating:
                 bar.on_validation_start(trainer, trainer.lightning_module)
 
+    def flush(self) -> None:
+        """Write the rows that callbacks have given a ``CSVLogger``. It would keep them until the trainer next logs."""
+        if launch_plan().is_on_rank and self._trainer.is_global_zero:
+            for logger in self._trainer.loggers:
+                writer = internals.logger_writer(logger) if isinstance(logger, CSVLogger) else None
+                if isinstance(writer, ExperimentWriter):
+                    writer.save()
+
     def _share_folder(self, logger: CSVLogger | TensorBoardLogger, number: int) -> None:
         own = str(logger.save_dir)
         folder = self._record.shared_folder(f"logger {number}", own)

@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 import muster.lightning as L
 import torch
 from kills import kill_point
-from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.plugins import TorchCheckpointIO
 from lightning_case import Tagger, collate, loader, sequences, validation_loader
@@ -179,12 +179,14 @@ trainer = L.Trainer(
     callbacks=[best, periodic, EarlyStopping("val_loss", mode="max", patience=2), Timing(), StopOneRank()],
     logger=[CSVLogger("."), *([TensorBoardLogger(".", "board")] if "tensorboard" in VARIATIONS else [])],
     plugins=[InterruptedIO()],
-    log_every_n_steps=1,
+    log_every_n_steps=50 if "rates" in VARIATIONS else 1,
     enable_model_summary=False,
     shards=4,
 )
 if VARIATIONS.get("averages") == "all":
     trainer.callbacks.insert(0, MovingAverages())
+if "rates" in VARIATIONS:
+    trainer.callbacks.insert(0, LearningRateMonitor("epoch"))
 model = (Averaged if "averages" in VARIATIONS else Model)(dropout=0.2)
 trainer.fit(model, Data(), ckpt_path="last" if "last" in VARIATIONS else None)
 files = {str(path): torch.load(path) for path in sorted(Path().rglob("*.ckpt"))}

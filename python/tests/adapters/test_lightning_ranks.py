@@ -80,6 +80,13 @@ class Ranks(unittest.TestCase):
         self.assertLessEqual(set(range(15)) - {5}, self.logged_steps(folder))
 
     @pytest.mark.full
+    def test_row_that_a_callback_has_logged_survives_a_kill(self):
+        self.train(self.folder(), "rates", ranks=1, kills=[self.kill("forward", 7)])
+        with open(self.folder() / "lightning_logs/version_0/metrics.csv") as file:
+            rows = [row for row in csv.DictReader(file) if not row["epoch"]]
+        self.assertEqual([row["step"] for row in rows], ["0", "5", "10"])
+
+    @pytest.mark.full
     def test_moving_averages_hyperparameters_and_dataset_settings_survive_a_restart(self):
         expected, _ = self.train(self.folder("plain"), "averages=all", "epochs=2")
         result, outcome = self.train(
