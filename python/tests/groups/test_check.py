@@ -18,6 +18,7 @@ mesh = init_device_mesh("cpu", (2,))
 model = fully_shard(nn.Sequential(nn.Dropout(), nn.Linear(4, 4)), mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters())
 run = muster.Run(model, optimizer, data_mesh=mesh)
+muster_local = ["count"]
 count = 0
 for step in run.steps(torch.randn(64, 4), batch_size=8, epochs=1):
     for batch in step:
