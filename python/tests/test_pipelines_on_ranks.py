@@ -33,7 +33,6 @@ class PipelinesOnRanksTest(LauncherTest):
         self.assertRegex(launcher.read(), "resum.* step 20")
         self.assertEqual(len(list(folder.glob("*-[0-9]*"))), 4)
 
-    @pytest.mark.full
     def test_three_ranks_survive_kills_and_the_ledger_counts_the_samples(self):
         folder = self.folder()
         environment = private_environment(self.folder(), PYTHONPATH=PACKAGE, KILLS="finish-6 update-9 forward-14")

@@ -53,7 +53,6 @@ def leaf_after(seed, has_changed):
 
 
 class PropertyTest(unittest.TestCase):
-    @pytest.mark.full
     def test_changed_leaf_is_saved_or_named(self):
         self.check_seeds(range(50))
 

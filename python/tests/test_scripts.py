@@ -7,7 +7,6 @@ import tempfile
 import unittest
 from pathlib import Path
 
-import pytest
 from launcher import LONG_DETECT, MUSTER
 
 SCRIPT = """
@@ -20,7 +19,6 @@ print(torch.get_num_threads())
 
 
 class ScriptTest(unittest.TestCase):
-    @pytest.mark.full
     def test_script_uses_the_given_thread_count_and_flushes_files_on_exit(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
             (Path(folder) / "x.py").write_text(SCRIPT)

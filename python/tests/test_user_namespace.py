@@ -3,7 +3,6 @@
 import subprocess
 import sys
 
-import pytest
 from launcher import LauncherTest
 
 UNSHARE = ["unshare", "--map-current-user"]
@@ -22,7 +21,6 @@ print("weight", model.weight.item())
 
 
 class UserNamespaceTest(LauncherTest):
-    @pytest.mark.full
     def test_program_trains_without_access_to_the_proc_entry_of_its_rank(self):
         if subprocess.run([*UNSHARE, "true"]).returncode != 0:
             self.skipTest("needs user namespaces")

@@ -33,7 +33,6 @@ def test_script_matches_ddp_and_survives_a_kill(tmp_path):
     assert sum(len(torch.load(part)) for part in tmp_path.glob("killed/part-*")) == 32
 
 
-@pytest.mark.full
 def test_guarded_collective_is_refused(tmp_path):
     output = train(tmp_path, "--adapt", "--shards=2", variations=["gathers"], code=1)
     line = SCRIPT.read_text().partition("dist.all_gather")[0].count("\n") + 1

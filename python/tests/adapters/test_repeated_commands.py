@@ -140,7 +140,6 @@ class SequenceTest(RepetitionCase):
                 self.setUp()
                 self.check_sequence(seed, length=10)
 
-    @pytest.mark.full
     def test_multirun_gets_a_remedy_without_a_traceback(self):
         (self.directory / "train.py").write_text(MULTIRUN)
         command = self.command(epochs="--multirun", arguments=["lr=0.1,0.2"])

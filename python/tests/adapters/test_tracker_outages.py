@@ -89,7 +89,6 @@ class TrackerOutageTest(ReplayCase):
         self.output = self.start(WANDB_SCRIPT, str(num_steps), **options)
         return (self.directory / "id").read_text()
 
-    @pytest.mark.full
     def test_training_continues_while_mlflow_is_down_and_loses_no_value(self):
         shutil.copy(Path(__file__).with_name("tracker_server.py"), self.directory)
         self.start(MLFLOW_SCRIPT)

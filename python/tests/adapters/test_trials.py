@@ -10,7 +10,6 @@ import unittest
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-import pytest
 from launcher import MUSTER
 from script_runner import TIMEOUT_S
 
@@ -33,7 +32,6 @@ class Hub(BaseHTTPRequestHandler):
 
 
 class TrialsTest(unittest.TestCase):
-    @pytest.mark.full
     def test_checkpoints_are_neither_rotated_nor_pushed(self):
         with tempfile.TemporaryDirectory() as folder, HTTPServer(("127.0.0.1", 0), Hub) as hub:
             hub.requests = set()

@@ -56,7 +56,6 @@ class SlicedCheckpointTest(DeviceCase):
         subprocess.run([MUSTER, "export", manifest.parent, path], check=True, capture_output=True)
         return path.read_bytes()
 
-    @pytest.mark.full
     def test_ranks_copy_only_their_parts_and_train_while_the_disk_is_slow(self):
         folder = self.folder()
         whole = self.folder()

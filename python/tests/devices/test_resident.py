@@ -29,7 +29,6 @@ class ResidentTest(DeviceCase):
                 self.assertEqual(self.state_hashes(outcome), self.state_hashes(host))
                 self.assertNotIn("copied to the host", outcome.output)
 
-    @pytest.mark.full
     def test_step_copies_little_waits_twice_and_overlaps(self):
         small, large = (self.train("2:2", DEVICE, width=width) for width in (32, 512))
         # The script itself waits for two copies to the GPU in each of its three shards.

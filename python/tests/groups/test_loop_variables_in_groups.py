@@ -1,6 +1,5 @@
 """Tests that the members of replica groups keep the variables of their loop."""
 
-import pytest
 from group_support import GroupTest
 
 _SCRIPT = """
@@ -32,7 +31,6 @@ if run.is_first:
 
 
 class GroupVariablesTest(GroupTest):
-    @pytest.mark.full
     def test_variables_survive_a_kill_of_the_first_member(self):
         for groups in (1, 2):
             with self.subTest(groups=groups):

@@ -18,7 +18,6 @@ class FastNetworkTest(JobTest):
     def assert_on_data_network(self, job):
         self.assertLess(bytes_sent(job, MANAGEMENT), bytes_sent(job, DATA) / 20, job.site.logs())
 
-    @pytest.mark.full
     def test_shadow_copies(self):
         job = self.job(ONE_GROUP, *OPTIONS, num_hosts=2, COMPUTE_S="0")
         job.launch(*job.hosts)

@@ -133,7 +133,6 @@ class KillDuringTransferTest(JobTest):
         self.assertEqual(survivor.wait(), 0, job.site.logs())
         job.assert_no_step_was_lost()
 
-    @pytest.mark.full
     def test_exact_reduction(self):
         self.assert_survivor_finishes(DEVICE)
 
