@@ -160,7 +160,10 @@ class Reader:
         if not (self._has_warned_of_cost or self.seeks) and (cost := self._skip_cost.describe(num_steps)):
             self._has_warned_of_cost = True
             if self._omits_buffer and self.opener.has_state:
-                advice = "its state_dict lacks its shuffle buffer, which muster.Stream(..., exact=False) accepts"
+                advice = (
+                    "its state_dict leaves out its shuffle buffer; muster.Stream(..., exact=False) seeks anyway, but"
+                    " a failure then loses the buffered samples"
+                )
             warn(
                 f"{self.opener.name} cannot seek, so after a failure the job waits while its used data is read again:"
                 f" up to {cost} for each stream after {num_steps:,} steps of an epoch; {advice}",

@@ -23,7 +23,7 @@ class _AppendingWriter(ExperimentWriter):
     """A CSV writer that appends to an earlier process's file. Lightning's writer would delete that file."""
 
     def _check_log_dir_exists(self) -> None:
-        pass
+        """Keep an existing file."""
 
     def save(self) -> None:
         # If the job has a new folder, the earlier file is copied there after this writer was created.
@@ -56,6 +56,7 @@ class Outputs:
                 if internals.logger_version(logger) != version:
                     internals.logger_version.set(logger, version)
                     internals.logger_writer.set(logger, None)
+        # A job that resumes in a new folder has a new record, but may get a copy of its earlier log.
         if self._trainer.is_global_zero and (not self._record.claim("first rank") or launch_plan().has_checkpoint):
             self._append_to_log_files()
 
