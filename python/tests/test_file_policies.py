@@ -304,6 +304,50 @@ recorder.complete_step()
     assert expected.items() <= texts(site.project).items()
 
 
+def test_copies_follow_a_trainer_that_stays_in_the_earlier_folder(tmp_path):
+    site = Site(tmp_path)
+    script = f"""
+import shutil
+own = os.environ["NUMBER"]
+def save(name, text):
+    os.makedirs(os.path.dirname(name), exist_ok=True)
+    with open(name, "w") as file:
+        file.write(text)
+os.mkdir(own)
+save(f"{{own}}/settings", own)
+{TRAIN}
+save(f"{{own}}/notes", own)
+if own == "1":
+    save("1/last", "1"), save("1/step-1/weights", "1"), save("1/unwanted", "1"), save("1/archived", "1")
+    recorder.complete_step()
+else:
+    os.remove("2/unwanted"), os.system("rm 1/archived")
+    assert open("2/last").read() == "1"
+    save("1/last", "2")
+    assert open("2/last").read() == "2"
+    shutil.rmtree("1/step-1"), os.mkdir("1/step-2"), os.system("printf 2 > 1/step-2/weights")
+    recorder.complete_step(), recorder.leave_loop(2)
+    assert os.path.exists("2/step-2/weights") and not os.path.exists("2/step-1")
+    save("1/best", "2")
+    assert "best" in os.listdir("2")
+    save("1/last", "3")
+"""
+    site.write(train_py=script)
+    for number in "12":
+        site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number)
+    expected = dict.fromkeys(("settings", "notes", "step-2/weights", "best"), "2") | {"last": "3", "archived": "1"}
+    assert texts(site.project / "2") == expected
+
+
+def test_program_that_deletes_the_earlier_folder_keeps_its_copies(tmp_path):
+    site = Site(tmp_path)
+    site.write(train_py=f"import shutil\nos.mkdir(os.environ['NUMBER'])\n{TRAIN}exec(os.environ['STEP'])")
+    for number, step in {"1": "open('1/best', 'w').write('1')", "2": "shutil.rmtree('1')"}.items():
+        code = "import runpy; runpy.run_path('train.py', globals()); recorder.complete_step(); recorder.leave_loop(1)"
+        site.run(code, NUMBER=number, STEP=step)
+    assert texts(site.project / "2") == {"best": "1"}
+
+
 def test_streams_maps_and_databases_that_stay_open_keep_what_training_has_written(tmp_path):
     site = Site(tmp_path)
     for value in (1, 2):

@@ -121,6 +121,8 @@ def main(config):
     result = {name: float(value) for name, value in trainer.callback_metrics.items() if name != "speed"}
     result["weights"] = nn.utils.parameters_to_vector(model.parameters()).tolist()
     result["test"] = trainer.test(model, datamodule=data, ckpt_path=trainer.checkpoint_callback.best_model_path)
+    if "READ_OWN_FOLDER" in os.environ:
+        print("last step:", torch.load(f"{config.output_dir}/checkpoints/last.ckpt", weights_only=False)["global_step"])
     if trainer.is_global_zero:
         Path(get_original_cwd(), "result.json").write_text(json.dumps(result))
 

@@ -65,3 +65,13 @@ class HydraTest(unittest.TestCase):
         with open(shared_folder / "csv/version_0/metrics.csv") as file:
             validated = {row["step"] for row in csv.DictReader(file) if row["val/loss"]}
         self.assertEqual(validated, {"3", "7", "11"})
+
+    @pytest.mark.full
+    def test_restarted_script_finds_the_last_checkpoint_in_its_own_folder(self):
+        _, outcome = self.train("own", "callbacks.0.mode=min", ranks=1, kills=kills(6), READ_OWN_FOLDER="1")
+        self.assertEqual(outcome.num_kills, 1)
+        self.assertIn("last step: 12", outcome.output)
+        first, second = sorted(self.root.glob("own/logs/*"))
+        log = "csv/version_0/metrics.csv"
+        self.assertEqual((second / log).read_text(), (first / log).read_text())
+        self.assertEqual([path.name for path in second.glob("checkpoints/epoch*")], ["epoch_002.ckpt"])

@@ -174,6 +174,7 @@ class Recorder:
         """Called when a training loop ends, in any way."""
         self.end_repeated_code()
         self._take_over_files()
+        call_unobserved(self._succession.catch_up)
         call_unobserved(self._record_modules)
         call_unobserved(self.writes.end_loop)
         self._journal.add({"kind": "left_loop", "step": step, "time": time.time()})
@@ -224,6 +225,8 @@ class Recorder:
         self._check_outdated(path)
         if self._records_reads and origin.of_file(path) != origin.MUSTER:
             self.reads.add_file(path, source=source)
+        if self._succession.may_update(path):
+            self.reads.handled.discard(path)
 
     def on_change(self, operation: Operation, path: str, *, follows: bool = False, is_exclusive: bool = False) -> None:
         """Handles any other operation on a real file. ``follows`` says that it changes the target of a link."""
@@ -245,6 +248,7 @@ class Recorder:
 
     def on_list(self, path: str) -> None:
         """Handles a folder that is listed."""
+        self._check_outdated(path)
         if self._records_reads and origin.of_file(f"{path}/") != origin.MUSTER:
             self.reads.add_folder(path)
 
@@ -265,6 +269,8 @@ class Recorder:
                 _report(f"note: this process has chosen new paths, so the job's files continue as {_name_some(names)}")
 
     def _check_outdated(self, path: str) -> None:
+        if self._succession.is_behind and self._succession.may_update(path):
+            call_unobserved(self._succession.catch_up)
         outdated = self._succession.outdated
         if outdated and self.is_first and (name := self.places.name_of(path)) and name in outdated:
             self.on_outdated_read(name, outdated[name])
@@ -353,6 +359,7 @@ class Recorder:
             if self._phase != AFTER:
                 return
             self._journal.refresh_all()
+            self._succession.catch_up()
             self._record_modules()
             if self.has_entered_loop:
                 # These may have affected the training.
