@@ -315,10 +315,12 @@ def save(name, text):
         file.write(text)
 os.mkdir(own)
 save(f"{{own}}/settings", own)
+recorder.replace_folder(own, "1")
 {TRAIN}
 save(f"{{own}}/notes", own)
 if own == "1":
-    save("1/last", "1"), save("1/step-1/weights", "1"), save("1/unwanted", "1"), save("1/archived", "1")
+    save("1/last", "1"), save("1/unwanted", "1"), save("1/archived", "1")
+    save("1/partial/weights", "1"), os.rename("1/partial", "1/step-1")
     recorder.complete_step()
 else:
     os.remove("2/unwanted"), os.system("rm 1/archived")
@@ -330,22 +332,49 @@ else:
     assert os.path.exists("2/step-2/weights") and not os.path.exists("2/step-1")
     save("1/best", "2")
     assert "best" in os.listdir("2")
-    save("1/last", "3")
+    save("1/last", "3"), os.system("printf 44 > 2/best; touch -d '1 second' 2/best")
 """
     site.write(train_py=script)
     for number in "12":
         site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number)
-    expected = dict.fromkeys(("settings", "notes", "step-2/weights", "best"), "2") | {"last": "3", "archived": "1"}
+    expected = {"settings": "2", "notes": "2", "step-2/weights": "2", "last": "3", "best": "44", "archived": "1"}
     assert texts(site.project / "2") == expected
 
 
-def test_program_that_deletes_the_earlier_folder_keeps_its_copies(tmp_path):
+@pytest.mark.parametrize(
+    ("step", "expected"),
+    [
+        ("shutil.rmtree('1')", {"2/best/weights": "1"}),
+        ("os.rename('2', 'final')", {"1/best/weights": "1", "final/best/weights": "1"}),
+        ("shutil.rmtree('2')", {"1/best/weights": "1"}),
+    ],
+)
+def test_program_can_delete_or_rename_either_folder(tmp_path, step, expected):
     site = Site(tmp_path)
-    site.write(train_py=f"import shutil\nos.mkdir(os.environ['NUMBER'])\n{TRAIN}exec(os.environ['STEP'])")
-    for number, step in {"1": "open('1/best', 'w').write('1')", "2": "shutil.rmtree('1')"}.items():
-        code = "import runpy; runpy.run_path('train.py', globals()); recorder.complete_step(); recorder.leave_loop(1)"
-        site.run(code, NUMBER=number, STEP=step)
-    assert texts(site.project / "2") == {"best": "1"}
+    set_up = "import shutil\nown = os.environ['NUMBER']\nos.mkdir(own)\nrecorder.replace_folder(own, '1')\n"
+    site.write(train_py=f"{set_up}{TRAIN}exec(os.environ['STEP'])\nrecorder.complete_step(), recorder.leave_loop(1)")
+    save = "os.mkdir('1/new'); open('1/new/weights', 'w').write('1'); os.rename('1/new', '1/best')"
+    for number, code in {"1": save, "2": step}.items():
+        site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number, STEP=code)
+    assert {name: text for name, text in texts(site.project).items() if name != "train.py"} == expected
+
+
+def test_files_of_a_renamed_folder_continue(tmp_path):
+    site = Site(tmp_path)
+    site.write(train_py=f"os.mkdir(os.environ['NUMBER'])\n{TRAIN}exec(os.environ['STEP']), recorder.complete_step()")
+    save = "os.mkdir('1/new'); open('1/new/weights', 'w').write('1'); os.rename('1/new', '1/best')"
+    for number, code in {"1": save, "2": ""}.items():
+        site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number, STEP=code)
+    assert texts(site.project / "2") == {"best/weights": "1"}
+
+
+def test_only_the_first_rank_gets_the_files_of_a_folder_that_it_has_not_created(tmp_path):
+    site = Site(tmp_path)
+    end = "open('shared/last', 'w').write('1'); recorder.leave_loop(1)"
+    (site.project / "shared").mkdir()
+    for own in ("first", "second"):
+        site.run(f"recorder.replace_folder({own!r}, 'shared'); {TRAIN}{end}", is_first=own == "first")
+    assert texts(site.project) == {"shared/last": "1", "first/last": "1"}
 
 
 def test_streams_maps_and_databases_that_stay_open_keep_what_training_has_written(tmp_path):

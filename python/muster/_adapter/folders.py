@@ -4,6 +4,7 @@ import os
 import sys
 from contextlib import suppress
 
+from muster._host.startup import input_recorder
 from muster._plan import launch_plan
 
 _FOLDER_AT_IMPORT = os.getcwd()
@@ -38,3 +39,9 @@ def portable(path: str | os.PathLike[str]) -> str:
 def adopt(shared: str, own: str) -> str:
     """Return a result of :func:`portable` in the form of this process's own path."""
     return os.path.abspath(shared) if os.path.isabs(own) else shared
+
+
+def mirror(shared: str, own: str | os.PathLike[str]) -> None:
+    """Let the first rank's script find the files of ``shared`` in ``own``, the folder that it gave its trainer."""
+    if "://" not in f"{shared} {own}" and (recorder := input_recorder()):
+        recorder.replace_folder(os.fspath(own), shared)

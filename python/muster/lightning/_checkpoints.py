@@ -16,7 +16,7 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 
-from muster._adapter.folders import output_path, portable
+from muster._adapter.folders import mirror, output_path, portable
 from muster._adapter.staging import remove_abandoned, staging_folder
 from muster._plan import launch_plan
 from muster._probe.profiler import CHECKPOINTS, PROFILER
@@ -60,6 +60,7 @@ class Checkpoints:
                 callback.dirpath = os.path.join(root, self._record.job, "checkpoints")
             elif callback.dirpath is not None and "://" not in str(callback.dirpath):
                 folder = self._record.get_or_choose(callback.state_key, partial(portable, callback.dirpath))
+                mirror(folder, callback.dirpath)
                 callback.dirpath = os.path.realpath(folder)
             elif callback.dirpath is not None:
                 callback.dirpath = output_path(str(callback.dirpath))

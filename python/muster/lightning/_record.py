@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from muster._adapter.folders import adopt, launch_folder, output_path, portable
+from muster._adapter.folders import adopt, launch_folder, mirror, output_path, portable
 from muster._plan import launch_plan
 from muster._types import JsonObject
 
@@ -52,6 +52,7 @@ class JobRecord:
         except OSError:
             # The program's folder may be read-only. If the folders then differ, the ranks fail to agree on their state.
             return own
+        mirror(shared, own)
         return adopt(shared, own)
 
     def get_or_choose(self, key: str, choose: Callable[[], Value], is_kept: bool = True) -> Value:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from transformers import TrainingArguments
 
-from muster._adapter.folders import launch_folder
+from muster._adapter.folders import launch_folder, mirror
 from muster._loop.step import Step
 from muster._plan import launch_plan
 
@@ -40,4 +40,5 @@ class OutputDir:
             if launched_in != launch_folder() and Path(folder).is_relative_to(launched_in):
                 folder = os.path.join(launch_folder(), os.path.relpath(folder, launched_in))
             if folder != os.fspath(self._args.output_dir):
+                mirror(folder, self._args.output_dir)
                 self._args.output_dir = folder

@@ -18,6 +18,11 @@ def kills(*steps):
     return [{"point": "forward", "step": step, "only_first": True, "whole_rank": False} for step in steps]
 
 
+def outputs(folder):
+    paths = [path for pattern in ("checkpoints/*", "csv/*/*", "exported.ckpt") for path in folder.glob(pattern)]
+    return {path.relative_to(folder): path.read_bytes() for path in paths}
+
+
 class HydraTest(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
@@ -51,9 +56,11 @@ class HydraTest(unittest.TestCase):
         self.assertEqual((result, outcome.num_kills), (self.expected, 1), outcome.output)
         named = set(re.findall("warning: (Classifier.*?) between ranks", outcome.output))
         self.assertEqual(named, {"Classifier.exported, Classifier.speed differ"})
-        names = ("checkpoints", "csv", "exported.ckpt")
-        folders = [path.parent for name in names for path in self.root.glob(f"kills/logs/*/{name}")]
-        self.assertEqual(folders, folders[:1] * len(names))
+        (shared,) = (path.parent for path in self.root.glob("kills/logs/*/.muster"))
+        self.assertEqual({path.parts[0] for path in outputs(shared)}, {"checkpoints", "csv", "exported.ckpt"})
+        # The only other outputs are the copies of the rank that has become the first.
+        others = [files for folder in self.root.glob("kills/logs/*") if folder != shared and (files := outputs(folder))]
+        self.assertIn(others, ([], [outputs(shared)]))
 
     @pytest.mark.full
     def test_run_that_resumes_in_a_new_folder_keeps_its_best_checkpoint(self):
@@ -68,10 +75,11 @@ class HydraTest(unittest.TestCase):
 
     @pytest.mark.full
     def test_restarted_script_finds_the_last_checkpoint_in_its_own_folder(self):
-        _, outcome = self.train("own", "callbacks.0.mode=min", ranks=1, kills=kills(6), READ_OWN_FOLDER="1")
-        self.assertEqual(outcome.num_kills, 1)
-        self.assertIn("last step: 12", outcome.output)
-        first, second = sorted(self.root.glob("own/logs/*"))
-        log = "csv/version_0/metrics.csv"
-        self.assertEqual((second / log).read_text(), (first / log).read_text())
-        self.assertEqual([path.name for path in second.glob("checkpoints/epoch*")], ["epoch_002.ckpt"])
+        # The first kill precedes the first checkpoint.
+        for step in (2, 6):
+            name = f"own-{step}"
+            _, outcome = self.train(name, "callbacks.0.mode=min", ranks=1, kills=kills(step), READ_OWN_FOLDER="1")
+            self.assertEqual(outcome.num_kills, 1)
+            self.assertIn("last step: 12", outcome.output)
+            first, second = sorted(self.root.glob(f"{name}/logs/*"))
+            self.assertEqual(outputs(second), outputs(first))

@@ -9,6 +9,10 @@ from transformers_case import RUNNER, TransformersTest
 SCRIPT = Path(__file__).with_name("curriculum_script.py")
 
 
+def saved_files(run):
+    return {path.relative_to(run): path.read_bytes() for path in run.glob("checkpoint-*/*")}
+
+
 class AttributesTest(TransformersTest):
     def test_attributes_and_output_dir_survive_restarts(self):
         self.assertEqual(self.reported_attributes(ranks=1, kill_steps=[4, 6]), set())
@@ -33,7 +37,12 @@ class AttributesTest(TransformersTest):
         kills = [{"point": "begin", "step": step, "only_first": True, "whole_rank": False} for step in kill_steps]
         outcome = RUNNER.run(folder, [SCRIPT], ranks, ["--shards", "2", "--detect-ms", "20000"], kills)
         self.assertEqual((outcome.code, outcome.num_kills), (0, len(kills)), outcome.output)
-        (run,) = {path.parent.name for path in folder.glob("runs/*/checkpoint-*")}
+        (run,) = set(re.findall(r"RESULT \d+ runs/(\d+)", outcome.output))
+        # The script of the last first rank finds the same checkpoints in the folder that it has named.
+        found = {path.parent for path in folder.glob("runs/*/checkpoint-12")}
+        self.assertEqual(len(found), 2 if kills else 1)
+        for other in found:
+            self.assertEqual(saved_files(other), saved_files(folder / "runs" / run))
         # Each of the three epochs has four steps.
         expected = f"{4 * (1 + 112 + 223)} runs/{run}/checkpoint-12"
         self.assertEqual(set(re.findall("RESULT (.*)", outcome.output)), {expected}, outcome.output)

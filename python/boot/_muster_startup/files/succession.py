@@ -32,14 +32,8 @@ class Succession:
         self._counts: Counter[object] = Counter()
         self._sites: dict[str, str] = {}
         # The files that come from another process, and may be hard links.
-        self._linked: set[str] = set()
+        self.linked: set[str] = set()
         self._copied_bytes = 0
-        # The earlier folders from which files were copied, each with this process's folder.
-        self._continued: dict[str, str] = {}
-        # Those of them in which this process writes too, as an adapter's trainer does, and what it has removed there.
-        self._shared: set[str] = set()
-        self._removed: set[str] = set()
-        self.is_behind = False
         # The files that only set-up code has written, each with the lost file that the loop has written in its place.
         self.outdated: dict[str, str] = {}
 
@@ -84,94 +78,27 @@ class Succession:
             for folder in successors.keys() & lineage(source):
                 # Each process may append to a file of its own, and a merge of those would count copied rows twice.
                 if LOOP in journal.replaced.get(source, ()) or (is_first and folder != source):
-                    name = successors[folder] + source[len(folder) :]
-                    sources.setdefault(name, {})[source] = journal.created_ns[folder]
+                    # The files of a renamed folder were written under other names.
+                    for file in self.files_in(source) or [source]:
+                        name = successors[folder] + file[len(folder) :]
+                        sources.setdefault(name, {})[file] = journal.created_ns[folder]
         is_open = set(map(self._places.name_of, handles.open_for_writing().values())) if sources else set()
         names = [name for name in sources if journal.written.get(name, START) == START and name not in is_open]
-        fetched = [name for name in names if self._fetch(name, sources[name])]
-        origins = {folder for name in fetched for source in sources[name] for folder in lineage(source)[:-1]}
-        self._continued |= {folder: successors[folder] for folder in successors.keys() & origins}
-        return fetched
+        return [name for name in names if self._fetch(name, sources[name])]
 
     def before_change(self, operation: Operation, path: str) -> None:
         """Keeps a change from reaching the earlier file through its link."""
         name = self._places.name_of(path) or ""
         self.outdated.pop(name, None)
-        is_linked = name in self._linked and os.path.isfile(path) and os.lstat(path).st_nlink > 1
+        is_linked = name in self.linked and os.path.isfile(path) and os.lstat(path).st_nlink > 1
         if is_linked and operation is not Operation.REMOVE:
             from .view import copy_file
 
             copy_file(path, path, publish=os.replace)
-        self._linked.discard(name)
-        if self._continued and (folders := self._continued.keys() & lineage(name)):
-            self._shared |= folders
-            self.is_behind = True
-            if operation in (Operation.REMOVE, Operation.MOVE):
-                self._removed.add(name)
+        self.linked.discard(name)
 
-    def may_update(self, path: str) -> bool:
-        """Returns whether ``catch_up`` may ever change a file or a listing."""
-        name = self._places.name_of(path) if self._continued else None
-        if name is None or set(self._continued.values()).isdisjoint(lineage(name)):
-            return False
-        return name in self._linked or not os.path.isfile(path)
-
-    def catch_up(self) -> None:
-        """Repeats in this process's folders what it has done to the earlier ones, so that no copy is stale."""
-        removed, self._removed, self.is_behind = self._removed, set(), False
-        path_of = self._places.path_of
-        for folder in list(self._shared):
-            own = self._continued[folder]
-            # A program that deletes a whole folder cleans up after earlier runs, or after itself.
-            if not (os.path.isdir(path_of(folder)) and os.path.isdir(path_of(own))):
-                continue
-            for name in [name for name in list(self._linked) if own in lineage(name)]:
-                source = folder + name[len(own) :]
-                if not removed.isdisjoint(lineage(source)) and not os.path.lexists(path_of(source)):
-                    self._remove(name, like=source)
-            # Native code writes files too, which only a search finds.
-            for parent, _, files in os.walk(path_of(folder)):
-                for source in filter(None, (self._places.name_of(f"{parent}/{file}") for file in files)):
-                    self._update(own + source[len(folder) :], source)
-
-    def _update(self, name: str, source: str) -> None:
-        """Copies a file, unless the copy is current or the program has changed it."""
-        path = self._places.path_of(name)
-        if name in self._linked or not (name in self._journal.written or os.path.lexists(path)):
-            self._linked.add(name)
-            with suppress(OSError):
-                if not os.path.lexists(path) or _version_of(path) != _version_of(self._places.path_of(source)):
-                    self._copy(self._places.path_of(source), path)
-
-    def _remove(self, name: str, *, like: str) -> None:
-        """Deletes a copy, and the empty folders above it that its source no longer has."""
-        path, source = self._places.path_of(name), self._places.path_of(like)
-        self._linked.discard(name)
-        with suppress(OSError):
-            os.remove(path)
-            while not os.path.isdir(source := os.path.dirname(source)):
-                os.rmdir(path := os.path.dirname(path))
-
-    def _fetch(self, name: str, created_ns: dict[str, int]) -> bool:
-        """Gets the newest of some sources. ``created_ns`` has the time at which each one's process has chosen it."""
-        path = self._places.path_of(name)
-        latest = max(created_ns, key=created_ns.__getitem__)
-        # A fork's parent may have written its file after the step of the fork.
-        usable = map(self._places.path_of, created_ns.keys() - (self._journal.foreign or set()))
-        statuses = {source: os.lstat(source) for source in usable if os.path.lexists(source)}
-        is_replaceable = name in self._journal.written or name in self._linked or not os.path.lexists(path)
-        self._linked.add(name)
-        # If the latest is gone, the program has deleted it, such as with its temporary folder.
-        if is_replaceable and self._places.path_of(latest) in statuses:
-            newest = max(statuses, key=lambda source: statuses[source].st_mtime_ns)
-            with suppress(OSError):
-                self._copy(newest, path)
-                return True
-        if name in self._journal.written:
-            self.outdated[name] = latest
-        return False
-
-    def _copy(self, source: str, path: str) -> None:
+    def copy(self, source: str, path: str) -> None:
+        """Replaces a file atomically with a copy of another, or with a link to it."""
         from .view import copy_file
 
         status = os.lstat(source)
@@ -183,7 +110,30 @@ class Succession:
         else:
             copy_file(source, path, publish=os.replace)
 
+    def files_in(self, folder: str) -> list[str]:
+        """Returns the names of the files and links below a folder. A file or a link has none."""
+        root = self._places.path_of(folder)
+        paths = []
+        for parent, folders, files in () if os.path.islink(root) else os.walk(root):
+            paths += [f"{parent}/{file}" for file in files]
+            paths += filter(os.path.islink, (f"{parent}/{name}" for name in folders))
+        return list(filter(None, map(self._places.name_of, paths)))
 
-def _version_of(path: str) -> tuple[int, int]:
-    status = os.lstat(path)
-    return status.st_mtime_ns, status.st_size
+    def _fetch(self, name: str, created_ns: dict[str, int]) -> bool:
+        """Gets the newest of some sources. ``created_ns`` has the time at which each one's process has chosen it."""
+        path = self._places.path_of(name)
+        latest = max(created_ns, key=created_ns.__getitem__)
+        # A fork's parent may have written its file after the step of the fork.
+        usable = map(self._places.path_of, created_ns.keys() - (self._journal.foreign or set()))
+        statuses = {source: os.lstat(source) for source in usable if os.path.lexists(source)}
+        is_replaceable = name in self._journal.written or name in self.linked or not os.path.lexists(path)
+        self.linked.add(name)
+        # If the latest is gone, the program has deleted it, such as with its temporary folder.
+        if is_replaceable and self._places.path_of(latest) in statuses:
+            newest = max(statuses, key=lambda source: statuses[source].st_mtime_ns)
+            with suppress(OSError):
+                self.copy(newest, path)
+                return True
+        if name in self._journal.written:
+            self.outdated[name] = latest
+        return False

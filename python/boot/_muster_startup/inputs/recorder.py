@@ -7,6 +7,7 @@ import time
 
 from .. import environment, exits, origin
 from ..files import intercept
+from ..files.mirror import Mirror
 from ..files.policies import Operation
 from ..files.succession import Succession
 from ..plan import InputsPlan, LaunchPlan
@@ -53,6 +54,7 @@ class Recorder:
         self.reads = Reads(self._journal, self.places, inputs.submitted_s)
         self.writes = Writes(self._journal, self.places)
         self._succession = Succession(self._journal, self.places)
+        self._mirror = Mirror(self._journal, self.places, self._succession)
         # A torchrun script manages its own state, so only its writes matter.
         self._records_reads = plan.kind != "script"
         self._phase = START
@@ -151,6 +153,10 @@ class Recorder:
             self._take_over_files()
             self.writes.continue_logs()
 
+    def replace_folder(self, own: str, shared: str) -> None:
+        """Called when an adapter gives its trainer another process's folder."""
+        call_unobserved(self._mirror.add, own, shared)
+
     def begin_repeated_code(self, phase: int) -> None:
         """Called before the code after a training phase that an earlier process has completed."""
         if self.guard and not self.guard.is_in_set_up:
@@ -174,7 +180,7 @@ class Recorder:
         """Called when a training loop ends, in any way."""
         self.end_repeated_code()
         self._take_over_files()
-        call_unobserved(self._succession.catch_up)
+        self._catch_up()
         call_unobserved(self._record_modules)
         call_unobserved(self.writes.end_loop)
         self._journal.add({"kind": "left_loop", "step": step, "time": time.time()})
@@ -225,7 +231,7 @@ class Recorder:
         self._check_outdated(path)
         if self._records_reads and origin.of_file(path) != origin.MUSTER:
             self.reads.add_file(path, source=source)
-        if self._succession.may_update(path):
+        if self._mirror.may_change(path):
             self.reads.handled.discard(path)
 
     def on_change(self, operation: Operation, path: str, *, follows: bool = False, is_exclusive: bool = False) -> None:
@@ -233,6 +239,7 @@ class Recorder:
         if operation in (Operation.MOVE, Operation.UPDATE):
             self._check_outdated(path)
         self._succession.before_change(operation, path)
+        self._mirror.before_change(operation, path)
         if self._phase == START and self._records_reads:
             self._succession.add(operation, path)
         if self.guard:
@@ -268,9 +275,14 @@ class Recorder:
             if (names := sorted(name for name in linked if not os.path.isabs(name))) and self.is_first:
                 _report(f"note: this process has chosen new paths, so the job's files continue as {_name_some(names)}")
 
+    def _catch_up(self) -> None:
+        # During set-up, the program sees other versions of the job's files.
+        if self.is_first and self._phase != START:
+            call_unobserved(self._mirror.catch_up)
+
     def _check_outdated(self, path: str) -> None:
-        if self._succession.is_behind and self._succession.may_update(path):
-            call_unobserved(self._succession.catch_up)
+        if self._mirror.is_behind and self._mirror.may_change(path):
+            self._catch_up()
         outdated = self._succession.outdated
         if outdated and self.is_first and (name := self.places.name_of(path)) and name in outdated:
             self.on_outdated_read(name, outdated[name])
@@ -359,7 +371,7 @@ class Recorder:
             if self._phase != AFTER:
                 return
             self._journal.refresh_all()
-            self._succession.catch_up()
+            self._catch_up()
             self._record_modules()
             if self.has_entered_loop:
                 # These may have affected the training.
