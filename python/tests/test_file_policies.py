@@ -339,6 +339,7 @@ else:
         site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number)
     expected = {"settings": "2", "notes": "2", "step-2/weights": "2", "last": "3", "best": "44", "archived": "1"}
     assert texts(site.project / "2") == expected
+    assert {"2/last", "2/step-2/weights"} <= set(site.names("written"))
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from ..inputs.journal import Journal
 from ..inputs.places import Places, lineage
+from ..inputs.writes import Writes
 from .policies import Operation
 from .succession import Succession
 
@@ -14,10 +15,11 @@ from .succession import Succession
 class Mirror:
     """The folders of one process that an adapter has replaced with those of the job."""
 
-    def __init__(self, journal: Journal, places: Places, succession: Succession) -> None:
+    def __init__(self, journal: Journal, places: Places, succession: Succession, writes: Writes) -> None:
         self._journal = journal
         self._places = places
         self._succession = succession
+        self._writes = writes
         # Each of this process's folders, with the one to which the trainer writes.
         self._shared: dict[str, str] = {}
         # What this process has deleted or moved in the shared folders since it last caught up, and ever in its own.
@@ -75,13 +77,14 @@ class Mirror:
             self._succession.linked.add(name)
             with suppress(OSError):
                 if not os.path.lexists(path) or _is_newer(os.lstat(source_path), than=os.lstat(path)):
+                    # Otherwise, a copy that the program reads would be an input, which the next copy changes.
+                    self._writes.add(Operation.REPLACE, path)
                     self._succession.copy(source_path, path)
 
     def _remove(self, name: str, source: str) -> None:
         """Deletes a copy if its source is gone, and likewise the empty folders above it."""
         path, source_path = self._places.path_of(name), self._places.path_of(source)
         if not os.path.lexists(source_path):
-            self._succession.linked.discard(name)
             with suppress(OSError):
                 os.remove(path)
                 while not os.path.isdir(source_path := os.path.dirname(source_path)):

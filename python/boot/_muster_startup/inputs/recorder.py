@@ -54,7 +54,7 @@ class Recorder:
         self.reads = Reads(self._journal, self.places, inputs.submitted_s)
         self.writes = Writes(self._journal, self.places)
         self._succession = Succession(self._journal, self.places)
-        self._mirror = Mirror(self._journal, self.places, self._succession)
+        self._mirror = Mirror(self._journal, self.places, self._succession, self.writes)
         # A torchrun script manages its own state, so only its writes matter.
         self._records_reads = plan.kind != "script"
         self._phase = START
