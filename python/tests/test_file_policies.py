@@ -369,6 +369,17 @@ def test_files_of_a_renamed_folder_continue(tmp_path):
     assert texts(site.project / "2") == {"best/weights": "1"}
 
 
+def test_copies_follow_a_trainer_behind_a_link(tmp_path):
+    site = Site(tmp_path)
+    (site.project / "runs").symlink_to(site.outside)
+    set_up = "own = 'runs/' + os.environ['NUMBER']\nos.mkdir(own)\nrecorder.replace_folder(own, 'runs/1')\n"
+    step = "open('runs/1/last', 'w').write(own); assert open(own + '/last').read() == own; recorder.complete_step()"
+    site.write(train_py=set_up + TRAIN + step)
+    for number in "12":
+        site.run("import runpy; runpy.run_path('train.py', globals())", NUMBER=number)
+    assert texts(site.outside) == {"1/last": "runs/2", "2/last": "runs/2"}
+
+
 def test_only_the_first_rank_gets_the_files_of_a_folder_that_it_has_not_created(tmp_path):
     site = Site(tmp_path)
     end = "open('shared/last', 'w').write('1'); recorder.leave_loop(1)"

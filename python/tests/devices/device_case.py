@@ -38,8 +38,10 @@ def lines(outcome, kind):
 @cache
 def expected(**settings):
     """Return the result of the script on the CPU, without ranks."""
+    # Parameters in shared memory are row-major, and on some CPUs a convolution rounds differently in each format.
+    device = "unshared" if settings.get("channels_last") else "cpu"
     with tempfile.TemporaryDirectory() as folder:
-        outcome = launch(folder, **{**settings, "device": "cpu"})
+        outcome = launch(folder, **{**settings, "device": device})
     assert outcome.code == 0, outcome.output
     return lines(outcome, "result")[0]
 

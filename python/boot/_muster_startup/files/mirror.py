@@ -29,7 +29,7 @@ class Mirror:
 
     def add(self, own_path: str, shared_path: str) -> None:
         """Pairs two folders, unless one contains the other."""
-        own, shared = (self._places.name_of(os.path.realpath(path)) for path in (own_path, shared_path))
+        own, shared = (self._places.name_of(os.path.abspath(path)) for path in (own_path, shared_path))
         if own and shared and own not in (".", *lineage(shared)) and shared not in (".", *lineage(own)):
             self._shared[own] = shared
             self.is_behind = True
